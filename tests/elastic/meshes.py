@@ -79,18 +79,13 @@ def saves_a_shard(**_: object) -> None:
     import torch.distributed.checkpoint as dcp
     from torch.distributed.fsdp import fully_shard
 
-    def save() -> None:
+    def save(*_: object) -> None:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             dcp.save(model.state_dict(), checkpoint_id=_folder("saved"))
 
-    def handle(*_: object) -> None:
-        dcp.save({"step": 1}, checkpoint_id=_folder("alone"), no_dist=True)
-        report("saved alone")
-        save()
-
     if "HANDLER" in os.environ:
-        signal.signal(signal.SIGUSR1, handle)
+        signal.signal(signal.SIGUSR1, save)
         threading.Thread(target=_signal_between_worlds, daemon=True).start()
     try:
         for world in elastic(timeout=timedelta(seconds=10)):

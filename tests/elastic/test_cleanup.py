@@ -525,8 +525,7 @@ def test_a_cleanup_between_two_worlds_has_its_rank_and_cannot_save_a_shard_as_th
     assert (0, 2) in {(one["rank"], one["size"]) for one in node.events("saves")}
     assert "the world has ended: this worker is stopping" in node.log
     assert not list(cluster.folder.glob("saved/*"))
-    assert "would lack the other ranks" in node.log
-    assert bool(node.events("saved alone")) is bool(environment)
+    assert node.log.count("RuntimeError: the world has ended, so this") > len(environment)
 
 
 @slow

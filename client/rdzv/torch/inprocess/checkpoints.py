@@ -13,6 +13,8 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+from rdzv.torch.inprocess.threads import raise_in_thread
+
 HELPER = "_async_process_executor"
 """With `AsyncCheckpointerType.PROCESS`, this module keeps one process with a group of its own."""
 
@@ -93,12 +95,21 @@ def pin_checkpoints(group: dist.ProcessGroup | None) -> None:
     for one in _in_use("utils", "_DistWrapper"):
         if one.group is None:
             one.group = group
-    for frame in _frames():  # A save whose state is still being staged has no group to tie.
-        if "/distributed/checkpoint/_async_" in frame.f_code.co_filename:
-            staging = frame.f_locals.get("staging_future_or_state_dict")
-            if isinstance(staging, Future) and not staging.done():
-                # After `set_exception`, the stager's only thread would die as it sets the result.
-                vars(staging)["_exception"] = dist.DistBackendError("the world of this save ended")
+    for thread, top in sys._current_frames().items():
+        if any(map(_awaits_staging, _in_dcp(top))):  # It has no group to tie yet.
+            raise_in_thread(thread, _AbandonedSaveError)
+
+
+class _AbandonedSaveError(dist.DistBackendError):
+    def __init__(self, text: str = "the world has ended before this save began") -> None:
+        super().__init__(text)
+
+
+def _awaits_staging(frame: FrameType) -> bool:
+    if frame.f_code.co_name != "save_wrapper":
+        return False
+    staging = frame.f_locals.get("staging_future_or_state_dict")
+    return isinstance(staging, Future) and not staging.done()
 
 
 def forget_plans() -> None:

@@ -11,15 +11,18 @@ import weakref
 from collections.abc import Callable
 from typing import NoReturn
 
+import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
 
 BACKEND = "rdzv_ended"
 
 _COLLECTIVE = re.compile("_?(all|barrier|monitored_barrier|broadcast|gather|reduce|scatter)")
 COLLECTIVES = tuple(filter(_COLLECTIVE.match, vars(dist.ProcessGroup)))
 
-_SAVER = "torch.distributed.checkpoint.state_dict_saver"
+_SAVES = {
+    f"torch.distributed.checkpoint.{one}" for one in ("save", "async_save", "save_state_dict")
+}
+_report_use = torch._C._log_api_usage_once
 
 
 def refusal(reason: str) -> Callable[..., NoReturn]:
@@ -52,23 +55,25 @@ class Gap:
     def begin(self) -> None:
         """Call this before the default group goes. None can stand in while the next is created."""
         if self._place is not None and self._place[1] > 1:
-            _refuse_lone_saves()
+            _refuse_saves()
 
     def end(self) -> None:
         self._place = None
-        vars(dist)["is_initialized"] = c10d.is_initialized
+        vars(torch._C)["_log_api_usage_once"] = _report_use
 
     def end_for_good(self, init_alone: Callable[[], None]) -> None:
         """Give a stopping worker a default group with its old rank, whose collectives fail.
 
-        Saves stay refused, because the next world's group may exist already, or appear yet.
+        Shared saves stay refused, because the next world's group may exist already, or appear yet.
         """
-        if self._place is not None and not c10d.is_initialized():
+        if self._place is not None and not dist.is_initialized():
             rank, size = self._place
             if size == 1:  # It misses nobody, so its `dcp.save` is complete.
                 init_alone()
             else:
                 _init_dead_group(rank, size)
+        if torch._C._log_api_usage_once is not _report_use:
+            _refuse_saves(unless_no_dist=True)
         self._place = None
 
 
@@ -78,19 +83,19 @@ def _init_dead_group(rank: int, size: int) -> None:
     dist.init_process_group(BACKEND, store=dist.HashStore(), rank=rank, world_size=size)
 
 
-def _refuse_lone_saves() -> None:
-    vars(dist)["is_initialized"] = _is_initialized_unless_saving
+def _refuse_saves(*, unless_no_dist: bool = False) -> None:
+    """A save reports its use before it writes anything. That works without importing `dcp` here.
 
+    Without a group, `no_dist` proves nothing: scripts pass `no_dist=not dist.is_initialized()`.
+    """
 
-def _is_initialized_unless_saving() -> bool:
-    """`dcp.save` asks this before it writes anything, unless the script passes `no_dist=True`."""
-    caller = sys._getframe(1)
-    if caller.f_globals.get("__name__") == _SAVER and not caller.f_locals.get("no_dist"):
-        raise dist.DistBackendError(
-            "the world has ended, so this checkpoint would lack the other ranks. Save a model that "
-            "is not sharded on one rank, with no_dist=True"
-        )
-    return c10d.is_initialized()
+    def report_use(name: str) -> None:
+        if name in _SAVES and not (unless_no_dist and sys._getframe(1).f_locals.get("no_dist")):
+            # The loop would swallow a collective's error, and with it the signal behind this save.
+            raise RuntimeError("the world has ended, so this checkpoint would lack the other ranks")
+        _report_use(name)
+
+    vars(torch._C)["_log_api_usage_once"] = report_use
 
 
 def destroy_group_at_exit() -> None:
@@ -102,7 +107,7 @@ def destroy_group_at_exit() -> None:
 
 
 def _destroy_group() -> None:
-    if c10d.is_initialized():
+    if dist.is_initialized():
         if dist.get_world_size() > 1:
-            _refuse_lone_saves()
+            _refuse_saves()
         dist.destroy_process_group()

@@ -25,6 +25,7 @@ from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import kill_helper, pin_checkpoints
 from rdzv.torch.inprocess.gap import COLLECTIVES, Gap, refusal
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
+from rdzv.torch.inprocess.threads import raise_in_thread
 
 NCCL_SETTINGS = {
     # Otherwise torch aborts on its own, before the other gates are shut, and ends the process.
@@ -432,6 +433,4 @@ def _keep_forever(groups: list[dist.ProcessGroup]) -> None:
 def _abandon(thread: threading.Thread) -> None:
     """Make a thread exit when it returns to Python, before it can register its group."""
     if thread.is_alive() and thread.ident is not None:
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(
-            ctypes.c_ulong(thread.ident), ctypes.py_object(SystemExit)
-        )
+        raise_in_thread(thread.ident, SystemExit)

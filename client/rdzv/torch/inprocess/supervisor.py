@@ -112,8 +112,8 @@ class Supervisor:
         self._thread.start()
         if self._restart:
             return 1
-        if self._completed and (view.ended is None or view.ended.kind == "server_restarted"):
-            return 0  # Only the loss of a peer is a reason to interrupt the saving of the result.
+        if self._completed and view.ended is None:
+            return 0  # A newcomer is no reason to interrupt the saving of the result.
         if self._went_ahead and view.ended is not None and view.ended.kind == "rejoined":
             # The others have missed these workers, and would again after each free restart.
             self._missed_at = min(self._missed_at, time.monotonic())

@@ -1,5 +1,6 @@
 """Between two worlds, no worker saves its shard as the whole model."""
 
+import inspect
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,8 +10,12 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
 from rdzv.torch.inprocess.gap import Gap
+from rdzv.torch.inprocess.groups import is_collective_error
 
-pytestmark = pytest.mark.torch
+pytestmark = [
+    pytest.mark.torch,
+    pytest.mark.filterwarnings("ignore:TypedStorage is deprecated"),  # torch 2.6 uses it.
+]
 
 
 def init_alone() -> None:
@@ -37,7 +42,7 @@ def test_the_next_worlds_group_does_not_save_the_old_shards(
 ) -> None:
     if stops:
         gap.end_for_good(init_alone)
-    with pytest.raises(dist.DistBackendError, match="would lack the other ranks"):
+    with pytest.raises(RuntimeError, match="would lack the other ranks"):
         dcp.save({"w": torch.ones(1)}, checkpoint_id=tmp_path)
     assert not list(tmp_path.iterdir())
 
@@ -45,4 +50,15 @@ def test_the_next_worlds_group_does_not_save_the_old_shards(
 def test_the_next_world_can_save(gap: Gap, tmp_path: Path) -> None:
     gap.end()
     dcp.save({"w": torch.ones(1)}, checkpoint_id=tmp_path)
+    assert (tmp_path / ".metadata").exists()
+
+
+@pytest.mark.skipif("no_dist" not in inspect.signature(dcp.save).parameters, reason="old torch")
+@pytest.mark.filterwarnings("ignore:.*save in a single process")
+def test_no_dist_counts_only_once_the_worker_has_a_group_for_good(gap: Gap, tmp_path: Path) -> None:
+    with pytest.raises(RuntimeError, match="would lack the other ranks") as refusal:
+        dcp.save({"step": 1}, checkpoint_id=tmp_path, no_dist=True)
+    assert not is_collective_error(refusal.value)
+    gap.end_for_good(init_alone)
+    dcp.save({"step": 1}, checkpoint_id=tmp_path, no_dist=True)
     assert (tmp_path / ".metadata").exists()

@@ -50,6 +50,7 @@ def test_a_checkpoint_that_is_still_being_staged_is_not_written_in_the_next_worl
         new_world()
         staging.set_result({"w": torch.ones(1)})
         assert is_collective_error(saved.exception(TIMEOUT_S))
+        assert staging.result(), "a stager keeps this future for the next world"
     finally:
         dist.destroy_process_group()
     assert not list(tmp_path.iterdir())

@@ -22,7 +22,6 @@ from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import PAUSE_KEY, STATE_KEY, NodeShape, ranks_of
 from rdzv.torch.inprocess.supervisor import Supervisor
 from rdzv.torch.node import Node
-from rdzv_proto import messages as msg
 from rdzv_proto.limits import REJOIN_S
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
@@ -565,8 +564,6 @@ def test_workers_that_have_completed_the_loop_need_no_new_store(
     assert handler.num_nodes_waiting() == 1
     handler._supervisor = supervisor
     assert handler.num_nodes_waiting() == 0
-    repaired = msg.View(waiting=1, ended=msg.Ended(kind="server_restarted", reason="no state"))
-    assert supervisor.waiting(repaired) == 0
 
 
 def test_only_the_workers_of_a_node_that_leaves_are_told_so(cluster: Cluster) -> None:
