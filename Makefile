@@ -59,7 +59,7 @@ demo-restart: $(VENV)/ready-demo  ## the same demo, with a server that is killed
 test: check  ## run the checks and the quick tests (6 minutes)
 	@$(PYTEST) $(PARALLEL) -m "not slow and not alone and not full"
 
-test-all: test  ## run the slow tests as well, as CI does (45 minutes)
+test-all: test  ## run the slow tests as well, as CI does (an hour on two cores)
 	@$(PYTEST) $(PARALLEL) --durations=10 -m "slow and not alone and not full"
 	@$(PYTEST) -m "alone and not full"
 

@@ -95,14 +95,22 @@ def pin_checkpoints(group: dist.ProcessGroup | None) -> None:
     for one in _in_use("utils", "_DistWrapper"):
         if one.group is None:
             one.group = group
-    for thread, top in sys._current_frames().items():
-        if any(map(_awaits_staging, _in_dcp(top))):  # It has no group to tie yet.
-            raise_in_thread(thread, _AbandonedSaveError)
+    for thread in _threads_before_save():  # They have no group to tie yet.
+        raise_in_thread(thread, _AbandonedSaveError)
 
 
 class _AbandonedSaveError(dist.DistBackendError):
     def __init__(self, text: str = "the world has ended before this save began") -> None:
         super().__init__(text)
+
+
+def _threads_before_save() -> list[int]:
+    """No variable may keep this thread's own frame. That cycle would keep the old group alive."""
+    return [
+        thread
+        for thread, top in sys._current_frames().items()
+        if any(map(_awaits_staging, _in_dcp(top)))
+    ]
 
 
 def _awaits_staging(frame: FrameType) -> bool:

@@ -67,9 +67,7 @@ class Saves:
             left, room = earned + DEFERRED_PER_STEP, size + DEFERRED_BYTES_PER_STEP
             writers.pop(ANY_RUN, None)
             for run_id in (*writers, ANY_RUN):
-                if (
-                    run_id == ANY_RUN
-                ):  # The marks of heartbeats are free, and must not use these up.
+                if run_id == ANY_RUN:  # The free marks of heartbeats must not use these up.
                     left = max(left, earned) if self._sweeps(tables.t) else earned
                     room = max(room, size)
                 deferred = marks.deferred.pop(run_id, {})

@@ -155,6 +155,7 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
     obstacle = "" if decision.participants is None else tcpstore.obstacle(tables, run)
     run.reason = obstacle or decision.reason
     if decision.participants is not None and not obstacle:
+        run.kv_in_doubt = False  # The keys now belong to the job of this generation.
         keys.drop_if_resubmitted(tables, run)
         generations.form(tables, run, decision.participants, decision.reason)
         return None

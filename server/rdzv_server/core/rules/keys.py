@@ -371,7 +371,6 @@ def drop_if_resubmitted(tables: Tables, run: Run) -> None:
     Dead nodes are kept for up to a lease. A job that is started again meanwhile takes their places,
     so the run never ends.
     """
-    run.kv_in_doubt = False  # The run is saved with its generation.
     gone_at = run.seated_until
     if gone_at is None or not run.formed:
         return
