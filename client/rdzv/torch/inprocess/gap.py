@@ -7,7 +7,6 @@ whole job, and write its shard as a complete model.
 import os
 import re
 import sys
-import weakref
 from collections.abc import Callable
 from typing import NoReturn
 
@@ -55,7 +54,7 @@ class Gap:
     def begin(self) -> None:
         """Call this before the default group goes. None can stand in while the next is created."""
         if self._place is not None and self._place[1] > 1:
-            _refuse_saves()
+            refuse_saves()
 
     def end(self) -> None:
         self._place = None
@@ -73,7 +72,7 @@ class Gap:
             else:
                 _init_dead_group(rank, size)
         if torch._C._log_api_usage_once is not _report_use:
-            _refuse_saves(unless_no_dist=True)
+            refuse_saves(unless_no_dist=True)
         self._place = None
 
 
@@ -83,7 +82,7 @@ def _init_dead_group(rank: int, size: int) -> None:
     dist.init_process_group(BACKEND, store=dist.HashStore(), rank=rank, world_size=size)
 
 
-def _refuse_saves(*, unless_no_dist: bool = False) -> None:
+def refuse_saves(*, unless_no_dist: bool = False) -> None:
     """A save reports its use before it writes anything. That works without importing `dcp` here.
 
     Without a group, `no_dist` proves nothing: scripts pass `no_dist=not dist.is_initialized()`.
@@ -96,18 +95,3 @@ def _refuse_saves(*, unless_no_dist: bool = False) -> None:
         _report_use(name)
 
     vars(torch._C)["_log_api_usage_once"] = report_use
-
-
-def destroy_group_at_exit() -> None:
-    """An exit handler of the script may still save with all ranks, so this must come after it.
-
-    The last handler to be registered runs first. The one of `weakref` is as old as `import torch`.
-    """
-    weakref.finalize(dist, _destroy_group)
-
-
-def _destroy_group() -> None:
-    if dist.is_initialized():
-        if dist.get_world_size() > 1:
-            _refuse_saves()
-        dist.destroy_process_group()

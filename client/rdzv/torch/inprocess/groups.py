@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 import traceback
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -23,7 +24,7 @@ from rdzv.errors import BarrierBroken, GenerationEnded, IdFailed, MinterLost
 from rdzv.exits import is_unrelated_to_its_context
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checkpoints import kill_helper, pin_checkpoints
-from rdzv.torch.inprocess.gap import COLLECTIVES, Gap, refusal
+from rdzv.torch.inprocess.gap import COLLECTIVES, Gap, refusal, refuse_saves
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.threads import raise_in_thread
 
@@ -162,6 +163,23 @@ def open_store(stay: Stay, timeout: timedelta) -> dist.Store:
     )  # fmt: skip
     store.set_timeout(timeout)
     return store
+
+
+def destroy_group_at_exit() -> None:
+    """An exit handler of the script may still save with all ranks, so this must come after it.
+
+    The last handler to be registered runs first. The one of `weakref` is as old as `import torch`.
+    """
+    weakref.finalize(dist, _destroy_group)
+
+
+def _destroy_group() -> None:
+    if dist.is_initialized():
+        if dist.get_world_size() > 1:
+            refuse_saves()
+        if FREEING_CAN_DEADLOCK:
+            _keep_forever(list(c10d._world.pg_map))
+        dist.destroy_process_group()
 
 
 class CollectiveMark:

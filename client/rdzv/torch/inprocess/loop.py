@@ -28,9 +28,14 @@ from rdzv.torch.inprocess.compiled import forget_world, watch_compiler
 from rdzv.torch.inprocess.connect import connect
 from rdzv.torch.inprocess.drift import Rates, Seeds, Weights
 from rdzv.torch.inprocess.forgotten import check_forgotten, check_leftovers
-from rdzv.torch.inprocess.gap import destroy_group_at_exit
 from rdzv.torch.inprocess.gate import StepGate, steps_under_way
-from rdzv.torch.inprocess.groups import Groups, default_timeout, describe, is_collective_error
+from rdzv.torch.inprocess.groups import (
+    Groups,
+    default_timeout,
+    describe,
+    destroy_group_at_exit,
+    is_collective_error,
+)
 from rdzv.torch.inprocess.link import Interrupted, Link, Stay, WorldEnded, main_frame
 from rdzv.torch.inprocess.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.ordinary import Load, Ordinary
