@@ -14,7 +14,12 @@ Kind = Literal["loss", "return"]
 
 POLL_S = 0.01
 STUCK_S = 30.0
-"""This far exceeds a lease, a last call and any pause. A run that needs longer is stuck."""
+"""This far exceeds a lease, a last call and any pause. A run that needs longer is stuck.
+
+One intended wait is longer, and fails the campaign too. If a server loses its state while only
+standbys are left, they keep the places of the dead free for `REJOIN_S`. Nobody can tell that those
+are dead. The server's log then says "the last call is over" of a run that is full.
+"""
 
 SLOWEST_SHOWN = 5
 

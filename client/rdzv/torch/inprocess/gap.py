@@ -47,6 +47,7 @@ class Gap:
     def __init__(self) -> None:
         self._place: tuple[int, int] | None = None
         """The rank and size of the aborted world."""
+        self._refuses_saves = False
 
     def note_abort(self) -> None:
         self._place = self._place or (dist.get_rank(), dist.get_world_size())
@@ -54,10 +55,11 @@ class Gap:
     def begin(self) -> None:
         """Call this before the default group goes. None can stand in while the next is created."""
         if self._place is not None and self._place[1] > 1:
+            self._refuses_saves = True
             refuse_saves()
 
     def end(self) -> None:
-        self._place = None
+        self._place, self._refuses_saves = None, False
         vars(torch._C)["_log_api_usage_once"] = _report_use
 
     def end_for_good(self, init_alone: Callable[[], None]) -> None:
@@ -71,7 +73,7 @@ class Gap:
                 init_alone()
             else:
                 _init_dead_group(rank, size)
-        if torch._C._log_api_usage_once is not _report_use:
+        if self._refuses_saves:
             refuse_saves(unless_no_dist=True)
         self._place = None
 

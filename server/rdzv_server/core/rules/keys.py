@@ -339,7 +339,11 @@ def drop_old(tables: Tables, run: Run) -> None:
 
 def claim(tables: Tables, run: Run, session: Session, join: msg.Join | None = None) -> None:
     """Drop the keys of an abandoned job, unless this joining or writing process was part of it."""
-    is_gone = run.kv_in_doubt and not _outlived_repair(tables, run, session, join)
+    is_gone = False
+    if run.kv_in_doubt and session.opened_at > _awaited_until(run):
+        is_gone = not (join and join.last) and not _has_old_node(tables, run)
+        if not is_gone:
+            run.returned_at = session.opened_at  # This process now counts as one of the job's.
     if (run.kv_abandoned or is_gone) and not run.kv_over and not (join and join.stood_by):
         _give_up_unless_known(tables, run, [session])
     drop_old(tables, run)
@@ -350,19 +354,18 @@ def note_return(tables: Tables, run: Run) -> None:
     run.returned_at = tables.t
 
 
-def _outlived_repair(tables: Tables, run: Run, session: Session, join: msg.Join | None) -> bool:
-    """Return True if a node of the old job is still there. This session then counts as one too."""
-    until = max(run.phase_at, run.returned_at) + RETURN_S
-    if session.opened_at <= until:
-        return True
-    is_there = bool(join and join.last) or any(
+def _awaited_until(run: Run) -> float:
+    """After a repair, a session that opens by this time is taken for one of the old job."""
+    return max(run.phase_at, run.returned_at) + RETURN_S
+
+
+def _has_old_node(tables: Tables, run: Run) -> bool:
+    until = _awaited_until(run)
+    return any(
         one.dropped_at is None or tables.t <= one.dropped_at + RETURN_S
         for one in tables.nodes.values()
         if one.run_id == run.id and one.opened_at <= until
     )
-    if is_there:
-        run.returned_at = session.opened_at
-    return is_there
 
 
 def drop_if_resubmitted(tables: Tables, run: Run) -> None:
