@@ -124,7 +124,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: All nodes of the server {{ $labels.instance }} have fallen silent at once.
-          description: Check its network and its firewall.
+          description: Check its network, its firewall, and whether it refuses the nodes' tokens.
       - alert: RdzvCannotLead
         expr: rdzv_cannot_lead == 1
         for: 5m

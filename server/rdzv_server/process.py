@@ -249,7 +249,7 @@ class Term:
         self._announce(identity.epoch)
         if self._cluster is not None:
             cluster, self._process.last_shard = self._cluster, self._cluster.shard
-            server.out_of_reach = lambda: self._step_down(lead, "its network and its firewall")
+            server.out_of_reach = lambda: self._step_down(lead, "its network, firewall and tokens")
             log.event("leading", address=cluster.address, epoch=identity.epoch, shard=cluster.shard)
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.freeze()  # these objects are permanent, so full collections can skip them

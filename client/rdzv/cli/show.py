@@ -30,6 +30,8 @@ STORE_LOST = (
 RANKS_SHOWN_MAX = 16
 """More ranks and ranges would not fit on one line."""
 
+CUT_OFF_ADVICE = "check its network, its firewall, and whether it refuses the nodes' tokens"
+
 
 def duration(ms: float) -> str:
     """Format a duration as `850 ms`, `41 s`, `12 min`, `3.5 h` or `2.1 d`."""
@@ -84,8 +86,14 @@ def problems(status: msg.ServerStatus) -> list[str]:
     if status.starved:
         lines.append(f"STARVED: {status.starved}")
     if status.cut_off_ms:
-        lines.append(f"CUT OFF: {cut_off(status)}; check its network and its firewall")
+        lines.append(f"CUT OFF: {cut_off(status)}; {CUT_OFF_ADVICE}")
     return lines
+
+
+def heard(member: msg.MemberStatus) -> str:
+    if not member.protocol:  # It has not returned, so the time is that of the server's start.
+        return "before the restart"
+    return f"{duration(member.heard_ms_ago)} ago"
 
 
 def cut_off(status: msg.ServerStatus) -> str:

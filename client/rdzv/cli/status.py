@@ -167,7 +167,7 @@ def _nodes(run: RunSnapshot, wide: bool) -> str:
             + (" (drained)" if member.drained else ""),
             "DOMAIN": member.domain,
             "AGE": show.duration(member.incarnation_age_ms),
-            "HEARD": f"{show.duration(member.heard_ms_ago)} ago",
+            "HEARD": show.heard(member),
             "ADDRESS": show.address(member),
         }
         | ({"ID": member.node_id, "HOST": member.name, "CLIENT": member.client} if wide else {})

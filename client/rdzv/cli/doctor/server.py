@@ -148,7 +148,7 @@ def check_shards(target: Target) -> Iterator[Finding]:
 def _check_health(status: ServerStatus) -> Iterator[Finding]:
     yield _check_state(status)
     if status.cut_off_ms:
-        fix = "Check its network and its firewall. If all nodes are really gone, do nothing."
+        fix = f"{show.CUT_OFF_ADVICE.capitalize()}. If all nodes are really gone, do nothing."
         yield Finding("nodes", "warning", show.cut_off(status), fix)
     if status.starved:
         yield Finding("CPU", "warning", status.starved)

@@ -120,6 +120,11 @@ def test_a_node_is_shown_with_its_address_or_else_that_of_its_connection() -> No
     ]
 
 
+def test_a_restarted_server_does_not_claim_to_have_heard_a_node_that_has_not_returned() -> None:
+    assert show.heard(member("a", state="suspect", heard_ms_ago=3000)) == "before the restart"
+    assert show.heard(member("a", state="suspect", heard_ms_ago=3000, protocol=1)) == "3 s ago"
+
+
 def test_the_document_has_every_key_even_where_nothing_is_known() -> None:
     bare = msg.RunStatus(run="llama", phase="forming")
     nobody = msg.MemberStatus(node_id="a-1", name="a", state="idle")

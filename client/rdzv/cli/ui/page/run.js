@@ -74,6 +74,11 @@ function nodeCard(run, view) {
   );
 }
 
+function heard(node) {
+  if (!node.protocol) return "before the restart";
+  return `${duration(node.heard_ms_ago / 1000)} ago`;
+}
+
 function table(nodes, placed) {
   if (!nodes.length) return h("p.note", "No node matches.");
   const unusualFirst = [...nodes].sort((a, b) => ORDINARY.includes(a.state) - ORDINARY.includes(b.state));
@@ -85,7 +90,7 @@ function table(nodes, placed) {
       h("td", node.group_rank),
       placed && h("td", node.domain),
       h("td", node.address?.host || node.peer),
-      h("td", node.node_id && `${duration(node.heard_ms_ago / 1000)} ago`),
+      h("td", node.node_id && heard(node)),
     );
   const head = ["Node", "State", "Rank", placed && "Domain", "Address", "Heard"];
   return h(
