@@ -1,6 +1,7 @@
 """Scripts that build their model in each world, as those with a device mesh must."""
 
 import atexit
+import contextlib
 import os
 import signal
 import threading
@@ -75,7 +76,10 @@ def _await_departure(trainer: Any) -> None:
 
 
 def saves_a_shard(**_: object) -> None:
-    """Rank 1 hangs. The script saves on its way out, and with HANDLER also between two worlds."""
+    """Rank 1 hangs. The script saves on its way out, and with HANDLER also between two worlds.
+
+    With DESTROYS, the block destroys its group as it ends.
+    """
     import torch.distributed.checkpoint as dcp
     from torch.distributed.fsdp import fully_shard
 
@@ -89,7 +93,9 @@ def saves_a_shard(**_: object) -> None:
         threading.Thread(target=_signal_between_worlds, daemon=True).start()
     try:
         for world in elastic(timeout=timedelta(seconds=10)):
-            with world:
+            with world, contextlib.ExitStack() as cleanup:
+                if "DESTROYS" in os.environ:
+                    cleanup.callback(dist.destroy_process_group)
                 model = torch.nn.Linear(2, 2)
                 fully_shard(model, mesh=dist.init_device_mesh("cpu", (world.size,)))
                 optimizer = torch.optim.SGD(model.parameters())

@@ -514,7 +514,9 @@ def test_a_save_after_the_failure_of_another_worker_has_the_whole_shutdown_timeo
 
 
 @slow
-@pytest.mark.parametrize("environment", [{}, {"HANDLER": "1"}], ids=["finally", "handler"])
+@pytest.mark.parametrize(
+    "environment", [{}, {"HANDLER": "1"}, {"DESTROYS": "1"}], ids=["finally", "handler", "no group"]
+)
 def test_a_cleanup_between_two_worlds_has_its_rank_and_cannot_save_a_shard_as_the_model(
     cluster: Cluster, environment: dict[str, str]
 ) -> None:
@@ -525,7 +527,7 @@ def test_a_cleanup_between_two_worlds_has_its_rank_and_cannot_save_a_shard_as_th
     assert (0, 2) in {(one["rank"], one["size"]) for one in node.events("saves")}
     assert "the world has ended: this worker is stopping" in node.log
     assert not list(cluster.folder.glob("saved/*"))
-    assert node.log.count("RuntimeError: the world has ended, so this") > len(environment)
+    assert node.log.count("RuntimeError: the world has ended, so this") > ("HANDLER" in environment)
 
 
 @slow

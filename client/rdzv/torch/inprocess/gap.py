@@ -13,6 +13,8 @@ from typing import NoReturn
 import torch
 import torch.distributed as dist
 
+from rdzv.torch.inprocess.checkpoints import pin_checkpoints
+
 BACKEND = "rdzv_ended"
 
 _COLLECTIVE = re.compile("_?(all|barrier|monitored_barrier|broadcast|gather|reduce|scatter)")
@@ -57,6 +59,19 @@ class Gap:
         if self._place is not None and self._place[1] > 1:
             self._refuses_saves = True
             refuse_saves()
+
+    def begin_if_destroyed(self) -> bool:
+        """The script may destroy its group as it leaves a world, so that nothing is left to abort.
+
+        Call this before the worker waits for the others. Return True if nothing has been aborted.
+        """
+        if dist.is_initialized():
+            return False
+        if is_unnoticed := self._place is None:
+            self._place = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+            pin_checkpoints(_DeadGroup(*self._place))
+        self.begin()
+        return is_unnoticed
 
     def end(self) -> None:
         self._place, self._refuses_saves = None, False

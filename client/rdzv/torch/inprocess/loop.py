@@ -320,6 +320,8 @@ class _Trainer(Ordinary):
     def _await_world(self) -> None:
         if is_rebuilding():  # A deferred Ctrl-C would wait for a world that may never come.
             self._link.handlers.mute_if_any()
+        if self._began:
+            self._groups.gap.begin_if_destroyed()
         try:
             self._link.pause()
         except BaseException:  # None has come.
@@ -430,7 +432,10 @@ class _Trainer(Ordinary):
         if is_idle and (cut_short := self._generators.cut_short(source)):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
+        is_destroyed = self._groups.gap.begin_if_destroyed()
         if self._link.complete():
+            if is_destroyed:  # What follows the loop may count on having no group.
+                self._groups.gap.end()
             self._warn_at_the_end()
             self._end(Did.DETACH)
             destroy_group_at_exit()

@@ -62,3 +62,30 @@ def test_no_dist_counts_only_once_the_worker_has_a_group_for_good(gap: Gap, tmp_
     gap.end_for_good(init_alone)
     dcp.save({"step": 1}, checkpoint_id=tmp_path, no_dist=True)
     assert (tmp_path / ".metadata").exists()
+
+
+@pytest.mark.parametrize("group", ["kept", "destroyed", "destroyed after its abort"])
+def test_the_gap_begins_at_once_if_the_script_has_destroyed_its_group(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, group: str
+) -> None:
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    gap = Gap()
+    init_alone()
+    if "abort" in group:
+        with monkeypatch.context() as patch:
+            patch.setattr(dist, "get_world_size", lambda: 2)
+            gap.note_abort()
+    try:
+        if group != "kept":
+            dist.destroy_process_group()
+        assert gap.begin_if_destroyed() is (group == "destroyed")
+        if group == "kept":
+            dcp.save({"w": torch.ones(1)}, checkpoint_id=tmp_path)
+        else:
+            with pytest.raises(RuntimeError, match="would lack the other ranks"):
+                dcp.save({"w": torch.ones(1)}, checkpoint_id=tmp_path)
+    finally:
+        gap.end()
+        if dist.is_initialized():
+            dist.destroy_process_group()

@@ -15,6 +15,7 @@ import torch.distributed.checkpoint as dcp
 
 from rdzv import errors
 from rdzv.torch.inprocess.checkpoints import pin_checkpoints
+from rdzv.torch.inprocess.gap import Gap
 from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error, open_store
 from rdzv.torch.inprocess.link import Stay
 from tests.kit.wait import TIMEOUT_S, until
@@ -56,7 +57,12 @@ def test_a_checkpoint_that_is_still_being_staged_is_not_written_in_the_next_worl
     assert not list(tmp_path.iterdir())
 
 
-def test_a_checkpoint_of_an_ended_world_is_not_completed_in_the_next(tmp_path: Path) -> None:
+@pytest.mark.parametrize("destroyed_by", ["the loop", "the script"])
+def test_a_checkpoint_of_an_ended_world_is_not_completed_in_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, destroyed_by: str
+) -> None:
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "1")
     writing, go_on = threading.Event(), threading.Event()
 
     class SlowDisk(dcp.FileSystemWriter):
@@ -70,8 +76,11 @@ def test_a_checkpoint_of_an_ended_world_is_not_completed_in_the_next(tmp_path: P
         with ThreadPoolExecutor(1) as thread:
             saved = thread.submit(dcp.save, {"w": torch.ones(1)}, storage_writer=SlowDisk(tmp_path))
             assert writing.wait(60)
-            pin_checkpoints(dist.group.WORLD)
+            if destroyed_by == "the loop":
+                pin_checkpoints(dist.group.WORLD)
             dist.destroy_process_group()
+            if destroyed_by == "the script":
+                Gap().begin_if_destroyed()
             new_world()
             go_on.set()
         assert saved.exception() is not None
