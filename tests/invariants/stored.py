@@ -27,11 +27,13 @@ def check_stored(tables: Tables, stored: Mapping[bytes, bytes]) -> None:
     assert not tables.marks.pending, "a marked record was not written"
     _check_equal(_with_changes(tables, stored, _deferred(tables)), image(tables))
     assert tables.marks.deferred.keys() <= {ANY_RUN, *tables.accounts}, "no write will take these"
+    assert tables.marks.acknowledged.keys() <= tables.accounts.keys(), "no write will take these"
 
 
 def _deferred(tables: Tables) -> list[Key]:
     assert tables.marks is not None
-    return [key for keys in tables.marks.deferred.values() for key in keys]
+    queues = *tables.marks.acknowledged.values(), *tables.marks.deferred.values()
+    return [key for keys in queues for key in keys]
 
 
 def _with_changes(

@@ -6,7 +6,7 @@ therefore harmless. The tests catch a missing one by comparing the storage with 
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from msgspec.structs import replace
@@ -60,25 +60,19 @@ class Saves:
         changes: dict[bytes, bytes | None] = {}
         for key in marks.pending:
             self._add(tables, key, changes)
-        if changes and marks.deferred:
+        if changes and (marks.deferred or marks.acknowledged):
             writers = dict.fromkeys(_run_of(tables, key) for key in marks.pending)
+            writers.pop(ANY_RUN, None)
             size = sum(map(len, filter(None, changes.values())))
             earned = len(changes) + size // BYTES_PER_DEFERRED
-            left, room = earned + DEFERRED_PER_STEP, size + DEFERRED_BYTES_PER_STEP
-            writers.pop(ANY_RUN, None)
-            for run_id in (*writers, ANY_RUN):
-                if run_id == ANY_RUN:  # The free marks of heartbeats must not use these up.
-                    left = max(left, earned) if self._sweeps(tables.t) else earned
-                    room = max(room, size)
-                deferred = marks.deferred.pop(run_id, {})
-                for key in list(islice(deferred, left)):
-                    if room <= 0:
-                        break
-                    del deferred[key]
-                    room -= self._add(tables, key, changes)
-                    left -= 1
-                if deferred:
-                    marks.deferred[run_id] = deferred
+            count, room = earned + DEFERRED_PER_STEP, size + DEFERRED_BYTES_PER_STEP
+            for key in _take(marks.acknowledged, writers, count):
+                if (room := room - self._add(tables, key, changes)) <= 0:
+                    break
+            deleted = list(_take(marks.deferred, writers, count))
+            bonus = count - len(deleted) if self._sweeps(tables.t) else 0
+            for key in (*deleted, *_take(marks.deferred, [ANY_RUN], max(bonus, earned))):
+                self._add(tables, key, changes)
         marks.pending.clear()
         return changes
 
@@ -111,6 +105,18 @@ class Saves:
                 changes.update(_content(tables, key, record))
         changes[records.key_bytes(key)] = record
         return len(record or b"")
+
+
+def _take(queues: dict[str, dict[Key, None]], runs: Iterable[str], count: int) -> Iterator[Key]:
+    """Remove the oldest marks of these runs, as far as the caller goes, and `count` at most."""
+    for run_id in runs:
+        queue = queues.get(run_id, {})
+        for key in list(islice(queue, count)):
+            del queue[key]
+            if not queue:
+                del queues[run_id]
+            count -= 1
+            yield key
 
 
 def _run_of(tables: Tables, key: Key) -> str:

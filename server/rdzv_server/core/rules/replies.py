@@ -35,8 +35,7 @@ def acknowledge(tables: Tables, session: Session, up_to: int) -> None:
     """Forget all replies up to this request id, because the client has them."""
     if up_to > session.acknowledged:
         session.acknowledged = up_to
-        # This comes first, or a repeat would look new.
-        tables.save_later(session.run_id, [("session", session.id)])
+        tables.save_acknowledgement(session)
         forget(tables, session, up_to, set())
 
 

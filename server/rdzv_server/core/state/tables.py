@@ -84,8 +84,12 @@ class Marks(Struct):
 
     pending: dict[records.Key, None] = field(default_factory=dict)
     deferred: dict[str, dict[records.Key, None]] = field(default_factory=dict)
-    """These changes only free space, so they wait until their run must write something else. Once
-    its last session is gone, only deletions are left, and they wait under `ANY_RUN`.
+    """These deletions only free space, so they wait until their run must write something else. Once
+    its last session is gone, they wait under `ANY_RUN`.
+    """
+    acknowledged: dict[str, dict[records.Key, None]] = field(default_factory=dict)
+    """The sessions that have acknowledged replies wait too. Their records may be large, and
+    heartbeats mark them for free, so they must not stand in the way of deletions.
     """
 
 
@@ -236,9 +240,13 @@ class Tables:
             self.marks.pending.update(dict.fromkeys(keys))
 
     def save_later(self, run_id: str, keys: Iterable[records.Key]) -> None:
-        """Mark records whose change can wait for the run's next write."""
+        """Mark records whose deletion can wait for the run's next write."""
         if self.marks is not None and (marked := dict.fromkeys(keys)):
             self.marks.deferred.setdefault(run_id, {}).update(marked)
+
+    def save_acknowledgement(self, session: Session) -> None:
+        if self.marks is not None:
+            self.marks.acknowledged.setdefault(session.run_id, {})["session", session.id] = None
 
     def save_hints(self, member: Member) -> None:
         """Mark a member as changed, and the one that would inherit its rank hint."""
@@ -278,6 +286,7 @@ class Tables:
             del self.accounts[session.run_id]
             if self.marks is not None:
                 self.save_later(ANY_RUN, self.marks.deferred.pop(session.run_id, ()))
+                self.marks.acknowledged.pop(session.run_id, None)
 
     # --- effects --------------------------------------------------------------------------------
 

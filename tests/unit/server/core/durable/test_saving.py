@@ -240,16 +240,17 @@ def test_a_deferred_change_waits_for_the_next_write(lab: RecordingLab) -> None:
     record = unpack(lab.stored[key_bytes(("session", int(session)))], StoredSession)
     assert record.acknowledged == request
     assert not marks_of(lab).deferred
+    assert not marks_of(lab).acknowledged
 
 
 def test_a_record_that_is_pending_and_deferred_is_written_once(lab: RecordingLab) -> None:
     (a,) = lab.world("a")
     marks, state = marks_of(lab), lab.core.tables
     state.sessions[a.resume_proof.session].client = "new"
-    state.save_later(a.session.run_id, [("session", a.resume_proof.session)])
+    state.save_acknowledgement(a.session)
     state.save("session", a.resume_proof.session)
     assert list(changes_of(lab)) == [key_bytes(("session", a.resume_proof.session))]
-    assert not marks.deferred
+    assert not marks.acknowledged
 
 
 @pytest.mark.parametrize("restarted", [False, True])
@@ -444,9 +445,9 @@ def test_l10_a_write_takes_along_only_a_part_of_the_deferred_changes(
     for node in nodes:
         node.ask(msg.Heartbeat(acknowledged=node.join_id))
     nodes[0].set("k")
-    assert [len(keys) for keys in marks_of(lab).deferred.values()] == [5]
+    assert [len(keys) for keys in marks_of(lab).acknowledged.values()] == [5]
     nodes[0].set("l")
-    assert not marks_of(lab).deferred
+    assert not marks_of(lab).acknowledged
 
 
 def test_l10_a_write_of_many_small_keys_does_not_take_many_large_records_along(
@@ -476,6 +477,19 @@ def test_large_replies_do_not_pile_up_behind_the_deletions_of_small_ones(
         node.ask(msg.KvCas(key="k", expected=old, value=new))
     stored = {name: record for changes in lab.since() for name, record in changes.items()}
     assert sum(key_of(name)[0] == "content" for name in stored if stored[name]) == 1
+
+
+@pytest.mark.parametrize("bonus", ["DEFERRED_PER_STEP", "DEFERRED_BYTES_PER_STEP"])
+def test_acknowledged_replies_do_not_pile_up_behind_the_records_of_sessions(
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch, bonus: str
+) -> None:
+    monkeypatch.setattr(saving, bonus, 0)
+    writer, *others = lab.world(*(letter * 100 for letter in "abcdefghij"))
+    for _ in range(10):
+        for node in (*others, writer):
+            node.ask(msg.Heartbeat(acknowledged=next(node.ids)))
+        writer.ask(msg.KvAdd(key="n", delta=1))
+        assert sum(key_of(name)[0] == "reply" for name in lab.stored) == 1
 
 
 @pytest.mark.parametrize("bonus", ["DEFERRED_PER_STEP", "DEFERRED_BYTES_PER_STEP"])
@@ -523,7 +537,7 @@ def test_a_write_takes_along_no_record_of_another_run(lab: RecordingLab) -> None
     lab.since()
     a.set("k")
     (changes,) = lab.since()
-    assert ("session", other.session.id) in marks_of(lab).deferred["other"]
+    assert ("session", other.session.id) in marks_of(lab).acknowledged["other"]
     assert "other" not in saving.by_run(lab.core.tables, changes)
 
 
