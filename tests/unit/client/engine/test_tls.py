@@ -110,6 +110,11 @@ def test_another_name_can_be_asked_for(ca: Authority) -> None:
     assert outcome(given, made, "10.0.0.1") == "hello"
 
 
+def test_the_final_dot_of_a_host_is_not_part_of_its_name(ca: Authority) -> None:
+    made = server_context(ca.issue("rdzv.example"))
+    assert outcome(Credentials(tls_ca=ca.file), made, "rdzv.example.") == "hello"
+
+
 def test_the_zone_of_an_address_is_not_part_of_its_name(ca: Authority) -> None:
     made = server_context(ca.issue("fe80::1"))
     assert outcome(Credentials(tls_ca=ca.file), made, "fe80::1%eth0") == "hello"
