@@ -12,6 +12,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from rdzv_proto import codec
+from rdzv_proto.messages import Join
 from rdzv_server.core.durable import contents
 from rdzv_server.core.state import records
 from rdzv_server.core.state.communicators import Attempt, AttemptState, Group
@@ -300,11 +301,15 @@ def _session(session: Session) -> records.StoredSession:
             member.finished,
             member.successor,
             member.first_on_host,
-            # The lists of nodes can be large, and the repeated request brings them again.
-            member.deferred and replace(member.deferred, expected_nodes=[], allocation=None),
+            member.deferred and _deferred(member.deferred),
             member.listed_as,
         ),
     )
+
+
+def _deferred(ask: Join) -> Join:
+    """Keep what tells whether a successor fits a job. The repeated request brings the rest."""
+    return Join(policy=replace(ask.policy, owner=""), launch=ask.launch, rank_hint=ask.rank_hint)
 
 
 def run_record(run: Run) -> records.StoredRun:

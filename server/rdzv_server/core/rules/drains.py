@@ -106,10 +106,11 @@ def _apply(tables: Tables, run: Run, nodes: Collection[str]) -> None:
     tables.save_all(("drain", run.id, node) for node in nodes)
     for member in _covered(run, nodes):
         member.drain = run.drain_of(member)
-        tables.save_hints(member)
         if member.drain is not None:
             member.admitted_at = None  # If its host is shut down now, that is no crash loop.
         hint = member.drained_hint if member.hint is None else member.hint
+        if hint is not None:  # Nothing else of a drain is in a member's record.
+            tables.save_hints(member)
         taken = member.drain is None and hint in run.hints
         roster.take_hint(run, member, None if taken else hint, None)
         roster.recount(run, member)

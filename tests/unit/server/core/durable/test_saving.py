@@ -1,12 +1,14 @@
 """A step writes exactly the records that it changed."""
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.durable import saving
 from rdzv_server.core.durable.saving import image, record_of
 from rdzv_server.core.events import Effect, Persist, Received
+from rdzv_server.core.rules import replies
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
 from rdzv_server.core.state.records import Key, StoredRun, StoredSession, key_bytes, key_of, unpack
@@ -578,3 +580,27 @@ def test_an_old_decision_does_not_hide_a_stored_reply_under_the_same_id(lab: Rec
     reply = node.add("n", request_id=50)
     lab.restart()
     assert node.resume().add("n", request_id=50) == reply
+
+
+def test_a_drain_does_not_rewrite_the_sessions_of_its_host(
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A host may have thousands. Their heartbeats change their records for free."""
+    monkeypatch.setattr(saving, "DEFERRED_PER_STEP", 0)
+    lab.world("a")
+    for number in range(10):
+        standby = lab.node("b", node_id=f"b{number}", rules=policy(1)).join()
+    for session in lab.core.tables.sessions.values():
+        replies.acknowledge(lab.core.tables, session, 1)
+    lab.since()
+    lab.send(lab.admin(), 2, msg.Drain(run=RUN, nodes=[standby.session.name]))
+    assert sum(key_of(name)[0] == "session" for step in lab.since() for name in step) < 5
+
+
+def test_a_successor_is_stored_without_the_long_texts_of_its_join(lab: RecordingLab) -> None:
+    fast, _ = lab.world("a", "b")
+    fast.leave()
+    rules = replace(policy(2), owner="o" * 1000)
+    successor = lab.node("a", node_id="a2", rules=rules).join(reason="r" * 1000)
+    assert lab.run().successors
+    assert len(lab.stored[key_bytes(("session", successor.session.id))]) < 1000
