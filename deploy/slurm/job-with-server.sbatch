@@ -8,6 +8,8 @@
 #SBATCH --no-kill
 set -eu
 
+# Without a certificate, this server has no TLS. The site may have set these for its central one.
+[[ ${RDZV_TLS_CERT:-} ]] || unset RDZV_TLS_CA RDZV_TLS_SERVER_NAME
 export RDZV_TOKEN_FILE=$PWD/slurm-$SLURM_JOB_ID.token
 trap 'rm -f "$RDZV_TOKEN_FILE"; kill "${server:-}" 2>/dev/null || true' EXIT
 (umask 077 && rdzv token new >"$RDZV_TOKEN_FILE")
