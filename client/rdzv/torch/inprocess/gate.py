@@ -30,7 +30,7 @@ from rdzv.torch.inprocess.groups import CollectiveMark, describe, is_collective_
 from rdzv.torch.inprocess.link import Link, WorldEnded
 from rdzv.torch.inprocess.outer import Habits, OuterSteps, autograd_nodes, callers_of_step, wraps
 from rdzv.torch.inprocess.parts import Parts, instances
-from rdzv.torch.inprocess.undo import Buffers, Modes
+from rdzv.torch.inprocess.undo import Buffers, Modes, has_torn
 from rdzv.torch.inprocess.warm_up import run_deferred_handlers
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, AROUND_LOAD, ON_ERROR, watching
 from rdzv.torch.logs import NameWarning
@@ -173,7 +173,7 @@ class StepGate:
         self._iterations = Iterations()
         self._mark = CollectiveMark()
         self._depth = 0
-        self._on_device = False
+        self._on_device = self._is_torn = False
         self.on_iteration: Callable[[int], None] = lambda number: None
         """Gets the number of each iteration of this world, before its first step."""
 
@@ -210,6 +210,16 @@ class StepGate:
                     vars(scaler)["update"] = self._checked(scaler.update)
                     self._hooks.callback(vars(scaler).pop, "update", None)
 
+    def note_error(self, error: BaseException | None) -> None:
+        """Look at the error that has ended the script's block."""
+        if has_torn(error, self._parts.parameters):
+            self._is_torn = True
+            log.warning(
+                "rdzv: this rank's state is lost. The world ended while the ranks were reducing "
+                "the weights in place, which cannot be undone. Reduce a copy, call world.check(), "
+                "and then write the result back"
+            )
+
     def roll_back(self) -> int | None:
         """Undo the unfinished iteration. Return the progress, or None if a step was torn."""
         self.remove()
@@ -231,6 +241,8 @@ class StepGate:
                 "`finally` block. If they are meant to stay, call train() there"
             )
             steps = None
+        if self._is_torn:
+            steps = None
         self._parts.forget_iteration()
         for scaler in self._find_scalers():  # It would take the next gradients for unscaled ones.
             vars(scaler).get("_per_optimizer_states", {}).clear()
@@ -244,7 +256,7 @@ class StepGate:
 
     def has_lost_state(self) -> bool:
         """Judge the state without a new world. Until then, a GPU may be stuck in a collective."""
-        if self._depth:
+        if self._depth or self._is_torn:
             return True
         if self._flag is not None and not torch.cuda.current_stream(self._device).query():
             return False

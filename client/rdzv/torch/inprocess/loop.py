@@ -381,6 +381,7 @@ class _Trainer(Ordinary):
         """Return True if the error only ends this world, and not the program."""
         link = self._link
         self._generators.note_error(error, in_step=link.stay.owes_step)
+        self._gate.note_error(error)
         self._exit_if_killed(error)
         if is_success(error) or (error is None and (link.signalled or link.asked_to_stop)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.

@@ -1,6 +1,7 @@
 """Undoes what an unfinished iteration or evaluation has done to a model."""
 
 import contextlib
+import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -15,6 +16,8 @@ FORWARD_BUFFERS = {*STATISTICS, "_u", "_v", "weight_u", "weight_v"}
 """torch's batch and spectral norms update these in the forward pass, which is repeated."""
 
 _EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
+_REDUCTIONS = ("all_reduce", "all_reduce_coalesced", "reduce")
+_PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 class Witness:
@@ -161,3 +164,30 @@ def _same(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
     if one.shape != other.shape or one.is_quantized:
         return torch.tensor(False)
     return (one == other) | (one.isnan() & other.isnan())
+
+
+def has_torn(error: BaseException | None, weights: Iterable[torch.Tensor]) -> bool:
+    """Return True if the error, or its cause, has cut short a reduction in one of these weights.
+
+    A part of that weight may then hold a sum, and nobody has kept the old values.
+    """
+    reduced = _storages(_reduced_in_place(error))
+    return bool(reduced) and not reduced.isdisjoint(_storages(weights))
+
+
+def _reduced_in_place(error: BaseException | None) -> Iterator[object]:
+    while error is not None:
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            code = frame.f_code
+            if code.co_filename.endswith("/distributed_c10d.py") and code.co_name in _REDUCTIONS:
+                yield from frame.f_locals.get("tensors", [frame.f_locals.get("tensor")])
+        error = error.__context__
+
+
+def _storages(tensors: Iterable[object]) -> set[int]:
+    """A subclass, such as DTensor, may have no storage of its own."""
+    return {
+        one.untyped_storage().data_ptr()
+        for one in tensors
+        if isinstance(one, torch.Tensor) and type(one) in _PLAIN and one.layout == torch.strided
+    } - {0}

@@ -92,6 +92,21 @@ def test_s38_an_iteration_behind_a_shut_gate_leaves_no_trace(one: Guarded, garba
     assert one.state() != before
 
 
+@pytest.mark.parametrize("reduced", ["the weight", "a part of it", "a copy"])
+def test_s38_a_broken_reduction_in_a_weight_costs_the_state(one: Guarded, reduced: str) -> None:
+    weight = next(one.model.parameters()).data
+    tensor = {"the weight": weight, "a part of it": weight[1], "a copy": weight.clone()}[reduced]
+    with pytest.raises(ValueError, match="process group") as broken:
+        torch.distributed.all_reduce(tensor)
+    later = OSError("a `finally` block has failed too")
+    later.__context__ = broken.value
+    one.gate.note_error(later)
+    assert one.gate.has_lost_state() is (reduced != "a copy")
+    assert one.gate.roll_back() == (2 if reduced == "a copy" else None)
+    one.begin()
+    assert not one.gate.has_lost_state()
+
+
 def test_s38_a_broken_broadcast_of_the_weights_is_undone(one: Guarded) -> None:
     one.begin()
     before = one.state()
