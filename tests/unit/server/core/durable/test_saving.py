@@ -5,10 +5,11 @@ from msgspec.structs import replace
 
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
+from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.durable import saving
 from rdzv_server.core.durable.saving import image, record_of
 from rdzv_server.core.events import Effect, Persist, Received
-from rdzv_server.core.rules import replies
+from rdzv_server.core.rules import generations, replies
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
 from rdzv_server.core.state.records import Key, StoredRun, StoredSession, key_bytes, key_of, unpack
@@ -604,3 +605,12 @@ def test_a_successor_is_stored_without_the_long_texts_of_its_join(lab: Recording
     successor = lab.node("a", node_id="a2", rules=rules).join(reason="r" * 1000)
     assert lab.run().successors
     assert len(lab.stored[key_bytes(("session", successor.session.id))]) < 1000
+
+
+def test_a_refused_join_marks_its_session_only_for_a_rank_hint(lab: RecordingLab) -> None:
+    """Thousands may time out in one step."""
+    plain, hinted = lab.node("a", rules=policy(3)), lab.node("b", rules=policy(3), hint=0)
+    for node in (plain, hinted):
+        node.join()
+    generations.refuse_joins(lab.core.tables, lab.run(), ErrorCode.JOIN_TIMEOUT, "too late")
+    assert [key[1] for key in marks_of(lab).pending if key[0] == "session"] == [hinted.session.id]
