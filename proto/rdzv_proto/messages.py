@@ -572,8 +572,8 @@ class Joined(Reply, frozen=True, kw_only=True):
     is older than this may have loaded an outdated checkpoint.
     """
     previous: Fence | None = None
-    """In an elastic generation, the one before it, if the server knows that. Numbers alone say
-    little after the server has run on other state for a while.
+    """In an elastic generation, the last one before it that may have trained, if the server knows
+    that. Numbers alone say little after the server has run on other state for a while.
     """
 
 

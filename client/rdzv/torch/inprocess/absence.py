@@ -89,6 +89,8 @@ class Absence:
     def has_missed_a_world(self, own: Generation | None, joined: msg.Joined) -> bool:
         """True if another generation may have trained between `own` and the one just joined."""
         if own is not None:
+            if joined.previous == own.fence:  # Any generation since then has never begun.
+                return False
             if joined.fence.epoch == own.fence.epoch:
                 return joined.fence.generation > own.number + 1
             if joined.previous is not None and self._has_older_state(own):

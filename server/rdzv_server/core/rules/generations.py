@@ -78,7 +78,7 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
         launches=launches.of_members(members),
         allocation=run.allocation,
         elastic=elastic,
-        previous=None if old is None else old.fence,
+        previous=None if old is None else _last_begun(old, members),
         trained=not elastic,
     )
     if generation.store is not None:
@@ -103,6 +103,16 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
     launches.warn_of_mixture(tables, run, generation)
     if old is not None and run.successors:
         _release_restarted_hosts(tables, run, old)
+
+
+def _last_begun(old: Generation, members: Sequence[Member]) -> Fence:
+    """Skip an elastic generation if a participant never heard of it. Nobody has trained in it."""
+    for member in members if old.elastic else ():
+        last = member.join.last if member.join else None
+        if last is not None and last < old.fence and member.session.id in old.rank_of:
+            is_next = last.generation + 1 == old.fence.generation  # A restart forgets `previous`.
+            return old.previous or (last if is_next else old.fence)
+    return old.fence
 
 
 def _note_newcomers(tables: Tables, run: Run, members: Sequence[Member], *, elastic: bool) -> None:

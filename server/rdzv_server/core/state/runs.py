@@ -195,7 +195,7 @@ class Generation(Struct):
     ended: msg.Ended | None = None
     communicators: Communicators = msgspec.field(default_factory=Communicators)
     previous: msg.Fence | None = None
-    """The generation before it. It is not stored."""
+    """The last generation before it that may have trained. It is not stored."""
     trained: bool = True
     """False for an elastic generation until its workers are up. It has written no checkpoint."""
     _incarnations: frozenset[bytes] = frozenset()

@@ -33,7 +33,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 def test_s39_only_a_missed_generation_makes_the_state_outdated(
     idle_ms: int | None, ahead: int, outdated: bool
 ) -> None:
-    joined: Any = SimpleNamespace(fence=Fence(1, 5 + ahead), idle_ms=idle_ms)
+    joined: Any = SimpleNamespace(fence=Fence(1, 5 + ahead), idle_ms=idle_ms, previous=None)
     assert Absence(ENGINE).has_missed_a_world(LAST, joined) is outdated
 
 
@@ -197,3 +197,8 @@ def test_s39_a_node_without_a_new_world_is_left_behind_if_the_job_could_go_on_wi
         engine.welcome, engine.away_s = SimpleNamespace(epoch=epoch, session=session), 0.0
     reply = None if code is None else Error(code=code, message="no")
     assert absence.is_left_behind(LAST, reply, 0.0) is is_behind
+
+
+def test_s39_a_generation_that_has_never_begun_was_not_missed() -> None:
+    joined: Any = SimpleNamespace(fence=Fence(1, 7), previous=LAST.fence)
+    assert not Absence(ENGINE).has_missed_a_world(LAST, joined)

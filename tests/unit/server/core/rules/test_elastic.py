@@ -302,3 +302,23 @@ def test_a_newcomer_that_never_connects_is_held_back_after_three_tries(
     join(new, old)
     assert (new.joined is not None) is connects
     assert ("held back" in lab.status().reason and "last b" in lab.status().reason) is not connects
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("unaware", ["a participant", "an outsider", "nobody"])
+def test_s39_a_generation_that_a_participant_never_heard_of_has_not_trained(
+    lab: Lab, unaware: str, restart: bool
+) -> None:
+    a, b = training(lab, policy(2, 3, last_call_s=0), "a", "b")
+    first = a.live_fence()
+    join(a, b)
+    second = a.live_fence()
+    if restart:
+        lab.restart()
+        a.resume()
+        b.resume()
+    join(a)
+    if unaware == "an outsider":
+        lab.node("c", rules=policy(2, 3)).join(last=first, workers="ready", launch=TRAIN)
+    b.join(last=first if unaware == "a participant" else second, workers="ready", launch=TRAIN)
+    assert a.assignment.previous == (first if unaware == "a participant" else second)
