@@ -11,15 +11,12 @@ import torch.distributed.checkpoint as dcp
 
 from rdzv.torch.inprocess.gap import Gap
 from rdzv.torch.inprocess.groups import is_collective_error
+from tests.unit.client.torch.inprocess.alone import init_alone
 
 pytestmark = [
     pytest.mark.torch,
     pytest.mark.filterwarnings("ignore:TypedStorage is deprecated"),  # torch 2.6 uses it.
 ]
-
-
-def init_alone() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ from rdzv.torch.inprocess.gap import Gap
 from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error, open_store
 from rdzv.torch.inprocess.link import Stay
 from tests.kit.wait import TIMEOUT_S, until
+from tests.unit.client.torch.inprocess.alone import init_alone
 
 pytestmark = pytest.mark.torch
 
@@ -30,10 +31,6 @@ def test_the_loss_of_a_peer_is_told_from_a_mistake_of_the_script() -> None:
     assert not is_collective_error(RuntimeError("out of memory"))
 
 
-def new_world() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-
-
 def test_a_checkpoint_that_is_still_being_staged_is_not_written_in_the_next_world(
     tmp_path: Path,
 ) -> None:
@@ -41,14 +38,14 @@ def test_a_checkpoint_that_is_still_being_staged_is_not_written_in_the_next_worl
     if not hasattr(executors, "save_wrapper"):
         pytest.skip("this torch does not stage in the background")
     staging: Any = Future()
-    new_world()
+    init_alone()
     try:
         executor = executors._ThreadBasedAsyncCheckpointExecutor()
         saved = executor.execute_save(staging, checkpoint_id=tmp_path)
         until(lambda: staging._condition._waiters, TIMEOUT_S, "the save waits for its state")
         pin_checkpoints(dist.group.WORLD)
         dist.destroy_process_group()
-        new_world()
+        init_alone()
         staging.set_result({"w": torch.ones(1)})
         assert is_collective_error(saved.exception(TIMEOUT_S))
         assert staging.result(), "a stager keeps this future for the next world"
@@ -71,7 +68,7 @@ def test_a_checkpoint_of_an_ended_world_is_not_completed_in_the_next(
             assert go_on.wait(60)
             return super().write_data(*arguments)
 
-    new_world()
+    init_alone()
     try:
         with ThreadPoolExecutor(1) as thread:
             saved = thread.submit(dcp.save, {"w": torch.ones(1)}, storage_writer=SlowDisk(tmp_path))
@@ -81,7 +78,7 @@ def test_a_checkpoint_of_an_ended_world_is_not_completed_in_the_next(
             dist.destroy_process_group()
             if destroyed_by == "the script":
                 Gap().begin_if_destroyed()
-            new_world()
+            init_alone()
             go_on.set()
         assert saved.exception() is not None
     finally:

@@ -17,6 +17,7 @@ from rdzv.torch import elastic
 from rdzv.torch.inprocess.parts import Parts, instances, release_old_world
 from rdzv.torch.inprocess.state_dicts import load_module
 from rdzv.torch.inprocess.wrapping import AROUND_DDP, watching
+from tests.unit.client.torch.inprocess.alone import init_alone
 from tests.unit.client.torch.inprocess.test_packing import over_the_wire
 
 pytestmark = pytest.mark.torch
@@ -209,7 +210,7 @@ def test_s39_a_setting_is_the_scripts_own_tensor_exactly_where_the_senders_is(
 def test_a_layer_that_was_frozen_after_wrapping_stays_in_the_reducer(early: bool) -> None:
     model = torch.nn.Sequential(*(torch.nn.Linear(1, 1, bias=False) for _ in range(3)))
     model[0].requires_grad_(False)
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    init_alone()
     try:
         ddp = torch.nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
         model[1].requires_grad_(not early)
@@ -232,7 +233,7 @@ def test_a_new_wrapper_reduces_a_frozen_layer_if_an_earlier_one_did(
     models = [torch.nn.ParameterList(torch.ones(1) for _ in range(3)) for _ in range(2)]
     survivor, newcomer = (Parts([one, torch.optim.SGD(one.parameters())]) for one in models)
     models[0][0].requires_grad_(False)
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    init_alone()
     try:
         with watching(AROUND_DDP, survivor.freezing.wrapping):
             ddp(models[0], find_unused_parameters=finds_unused)
@@ -249,7 +250,7 @@ def test_a_new_wrapper_reduces_a_frozen_layer_if_an_earlier_one_did(
 
 
 def test_a_newcomer_that_wrapped_in_a_later_phase_reduces_what_the_others_do() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    init_alone()
     try:
         ranks = []
         for early in (True, False):
@@ -367,7 +368,7 @@ def test_the_search_for_objects_holds_no_tuple_that_is_being_filled(
 
 
 def test_a_second_process_group_from_before_the_loop_is_refused() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    init_alone()
     try:
         side = dist.new_group()
         with pytest.raises(ValueError, match="create it inside the loop"):
@@ -433,7 +434,7 @@ def test_an_optimizer_that_is_passed_twice_counts_once() -> None:
 
 
 def test_a_wrapper_can_evaluate_between_two_worlds_and_shares_its_buffers_again_after() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    init_alone()
     try:
         ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.BatchNorm1d(1))
         parts = Parts([ddp, torch.optim.SGD(ddp.parameters())])
