@@ -76,8 +76,8 @@ class ClientTls:
 
     def handshake(self, sock: socket.socket, host: str) -> ssl.SSLSocket:
         """Wrap a connected socket within its timeout. The socket is taken over or closed."""
-        name = self._credentials.tls_server_name or host.partition("%")[0]
-        name = name.removesuffix(".") or name  # The dot only stops the resolver's search list.
+        # A host's final dot only stops the resolver's search list.
+        name = self._credentials.tls_server_name or host.partition("%")[0].removesuffix(".")
         try:
             with sock:  # Once it is wrapped, closing it has no effect.
                 peer = sock.getpeername()

@@ -240,13 +240,13 @@ class Gateway:
         """Make one short attempt without the event loop. A failure gives an empty answer."""
         host, tls = self._place.endpoints[self._proven], self._credentials.context()
         headers = {"Authorization": token} if (token := self._token) else {}
-        connection = (
-            http.client.HTTPSConnection(host, timeout=self._attempt_s / 2, context=tls)
-            if tls
-            else http.client.HTTPConnection(host, timeout=self._attempt_s / 2)
-        )
+        connection = http.client.HTTPConnection(host, timeout=self._attempt_s / 2)
         faults = OSError, http.client.HTTPException, AttributeError, ValueError
         with contextlib.closing(connection), contextlib.suppress(*faults):  # `call` reports those.
+            connection.connect()
+            if tls:  # HTTPSConnection would look for a name's final dot in the certificate.
+                name = connection.host.removesuffix(".")
+                connection.sock = tls.wrap_socket(connection.sock, server_hostname=name)
             connection.request("POST", f"/v3/{path}", json.dumps(body), headers)
             answer: dict[str, Any] = json.load(connection.getresponse())
             if (cluster := _cluster_of(answer)) and self.cluster_id in ("", cluster):

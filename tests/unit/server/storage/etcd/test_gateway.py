@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import socket
+import ssl
 import struct
 import threading
 from collections.abc import AsyncIterator, Callable
@@ -34,7 +35,7 @@ class Members:
         self.answer: list[Answer] = []
         self.ports: list[int] = []
 
-    async def start(self, count: int) -> list[web.AppRunner]:
+    async def start(self, count: int, tls: ssl.SSLContext | None = None) -> list[web.AppRunner]:
         runners = []
         for number in range(count):
             self.answer.append(lambda request, body: web.json_response({"ok": "yes"}))
@@ -43,7 +44,7 @@ class Members:
             runner = web.AppRunner(app, handle_signals=False)
             await runner.setup()
             self.ports.append(free_port())
-            await web.TCPSite(runner, "127.0.0.1", self.ports[-1]).start()
+            await web.TCPSite(runner, "127.0.0.1", self.ports[-1], ssl_context=tls).start()
             runners.append(runner)
         return runners
 
@@ -555,6 +556,27 @@ async def test_a_blocking_call_moves_on_until_a_member_of_its_cluster_answers() 
         gateway.cluster_id, gateway._attempt_s = "1", 60
         answers = [await asyncio.to_thread(gateway.call_blocking, "kv/range", {}) for _ in range(5)]
     assert list(map(bool, answers)) == [False] * 3 + [True] * 2
+
+
+async def test_a_blocking_call_checks_the_certificate_without_the_final_dot_of_a_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ca, tls, made = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), Members()
+    ca.issue_cert("etcd.example").configure_cert(tls)
+    ca.cert_pem.write_to_path(tmp_path / "ca")
+    (runner,) = await made.start(1, tls)
+    made.answer[0] = in_cluster("1")
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *rest: resolve("127.0.0.1", *rest))
+    place = Place(tuple(f"{name}.example.:{made.ports[0]}" for name in ("other", "etcd")), "p")
+    gateway = Gateway(place, EtcdCredentials(ca=tmp_path / "ca"), 5.0)
+    gateway._attempt_s = 60
+    try:
+        answers = [await asyncio.to_thread(gateway.call_blocking, "kv/range", {}) for _ in range(2)]
+    finally:
+        await gateway.close()
+        await runner.cleanup()
+    assert list(map(bool, answers)) == [False, True]
 
 
 async def writers(made: Members, gateway: Gateway, monkeypatch: pytest.MonkeyPatch) -> list[int]:
