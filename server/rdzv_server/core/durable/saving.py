@@ -297,7 +297,7 @@ def _session(session: Session) -> records.StoredSession:
         else records.StoredMember(
             member.order,
             member.seat,
-            member.drained_hint if member.drain or member.rival else member.hint,
+            member.stored_hint,
             member.finished,
             member.successor,
             member.first_on_host,

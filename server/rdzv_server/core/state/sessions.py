@@ -276,6 +276,11 @@ class Member:
         self.node_id, self.name = self.session.node_id, self.session.name
 
     @property
+    def stored_hint(self) -> int | None:
+        """The hint that survives a restart. One that waits for a rival comes with its join."""
+        return self.drained_hint if self.drain or self.rival else self.hint
+
+    @property
     def warm(self) -> bool:
         """True if it waits with elastic workers that are ready."""
         return self.join is not None and self.join.workers == "ready"

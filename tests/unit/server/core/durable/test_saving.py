@@ -583,14 +583,16 @@ def test_an_old_decision_does_not_hide_a_stored_reply_under_the_same_id(lab: Rec
     assert node.resume().add("n", request_id=50) == reply
 
 
+@pytest.mark.parametrize("hints", [False, True])
 def test_a_drain_does_not_rewrite_the_sessions_of_its_host(
-    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch, hints: bool
 ) -> None:
     """A host may have thousands. Their heartbeats change their records for free."""
     monkeypatch.setattr(saving, "DEFERRED_PER_STEP", 0)
     lab.world("a")
     for number in range(10):
-        standby = lab.node("b", node_id=f"b{number}", rules=policy(1)).join()
+        hint = number if hints else None
+        standby = lab.node("b", node_id=f"b{number}", rules=policy(1), hint=hint).join()
     for session in lab.core.tables.sessions.values():
         replies.acknowledge(lab.core.tables, session, 1)
     lab.since()
