@@ -107,12 +107,12 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
 
 def _last_begun(old: Generation, members: Sequence[Member]) -> Fence:
     """Skip an elastic generation if a participant never heard of it. Nobody has trained in it."""
-    for member in members if old.elastic else ():
-        last = member.join.last if member.join else None
-        if last is not None and last < old.fence and member.session.id in old.rank_of:
-            is_next = last.generation + 1 == old.fence.generation  # A restart forgets `previous`.
-            return old.previous or (last if is_next else old.fence)
-    return old.fence
+    known = (m.join.last for m in members if m.join and m.session.id in old.rank_of)
+    last = max((one for one in known if one is not None and one < old.fence), default=None)
+    if last is None or not old.elastic:
+        return old.fence
+    is_next = last.generation + 1 == old.fence.generation  # A restart forgets `previous`.
+    return old.previous or (last if is_next else old.fence)
 
 
 def _note_newcomers(tables: Tables, run: Run, members: Sequence[Member], *, elastic: bool) -> None:

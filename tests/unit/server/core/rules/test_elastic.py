@@ -322,3 +322,18 @@ def test_s39_a_generation_that_a_participant_never_heard_of_has_not_trained(
         lab.node("c", rules=policy(2, 3)).join(last=first, workers="ready", launch=TRAIN)
     b.join(last=first if unaware == "a participant" else second, workers="ready", launch=TRAIN)
     assert a.assignment.previous == (first if unaware == "a participant" else second)
+
+
+def test_s39_a_participant_that_was_away_for_long_does_not_hide_that_nobody_began(lab: Lab) -> None:
+    a, b, c = training(lab, policy(3), "a", "b", "c")
+    first = a.live_fence()
+    join(a, b, c)
+    second = a.live_fence()
+    join(a, b, c)
+    lab.restart()
+    for node in (a, b, c):
+        node.resume()
+    join(c)
+    a.join(last=first, workers="ready", launch=TRAIN)
+    b.join(last=second, workers="ready", launch=TRAIN)
+    assert b.assignment.previous == second
