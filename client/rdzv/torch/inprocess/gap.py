@@ -4,10 +4,12 @@ The script's cleanup could not ask for its rank then, and `dcp.save` would take 
 whole job, and write its shard as a complete model.
 """
 
+import contextlib
 import os
 import re
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 import torch
@@ -60,18 +62,31 @@ class Gap:
             self._refuses_saves = True
             refuse_saves()
 
-    def begin_if_destroyed(self) -> bool:
+    def begin_if_destroyed(self) -> None:
         """The script may destroy its group as it leaves a world, so that nothing is left to abort.
 
-        Call this before the worker waits for the others. Return True if nothing has been aborted.
+        Call this before the worker waits for the next world.
         """
-        if dist.is_initialized():
-            return False
-        if is_unnoticed := self._place is None:
-            self._place = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-            pin_checkpoints(_DeadGroup(*self._place))
-        self.begin()
-        return is_unnoticed
+        if not dist.is_initialized():
+            if self._place is None:
+                self._place = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+                pin_checkpoints(_DeadGroup(*self._place))
+            self.begin()
+
+    @contextlib.contextmanager
+    def completing(self) -> Iterator[None]:
+        """Wrap the wait for the other ranks, in which the script may have no group any more.
+
+        Its signal handlers must not save then. The world lives, so a background save may go on.
+        """
+        if dist.is_initialized() or self._place is not None or os.environ["WORLD_SIZE"] == "1":
+            yield
+            return
+        refuse_saves(only_in=threading.main_thread())
+        try:
+            yield
+        finally:
+            self.end()
 
     def end(self) -> None:
         self._place, self._refuses_saves = None, False
@@ -99,14 +114,15 @@ def _init_dead_group(rank: int, size: int) -> None:
     dist.init_process_group(BACKEND, store=dist.HashStore(), rank=rank, world_size=size)
 
 
-def refuse_saves(*, unless_no_dist: bool = False) -> None:
+def refuse_saves(*, unless_no_dist: bool = False, only_in: threading.Thread | None = None) -> None:
     """A save reports its use before it writes anything. That works without importing `dcp` here.
 
     Without a group, `no_dist` proves nothing: scripts pass `no_dist=not dist.is_initialized()`.
     """
 
     def report_use(name: str) -> None:
-        if name in _SAVES and not (unless_no_dist and sys._getframe(1).f_locals.get("no_dist")):
+        applies = name in _SAVES and only_in in (None, threading.current_thread())
+        if applies and not (unless_no_dist and sys._getframe(1).f_locals.get("no_dist")):
             # The loop would swallow a collective's error, and with it the signal behind this save.
             raise RuntimeError("the world has ended, so this checkpoint would lack the other ranks")
         _report_use(name)

@@ -210,8 +210,8 @@ class StepGate:
                     vars(scaler)["update"] = self._checked(scaler.update)
                     self._hooks.callback(vars(scaler).pop, "update", None)
 
-    def note_error(self, error: BaseException | None) -> None:
-        """Look at the error that has ended the script's block."""
+    def note_error(self, error: BaseException | None) -> bool:
+        """Look at the error that has ended the script's block. Return True if it tore a weight."""
         if has_torn(error, self._parts.parameters):
             self._is_torn = True
             log.warning(
@@ -219,6 +219,7 @@ class StepGate:
                 "the weights in place, which cannot be undone. Reduce a copy, call world.check(), "
                 "and then write the result back"
             )
+        return self._is_torn
 
     def roll_back(self) -> int | None:
         """Undo the unfinished iteration. Return the progress, or None if a step was torn."""

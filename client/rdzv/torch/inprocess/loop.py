@@ -381,7 +381,8 @@ class _Trainer(Ordinary):
         """Return True if the error only ends this world, and not the program."""
         link = self._link
         self._generators.note_error(error, in_step=link.stay.owes_step)
-        self._gate.note_error(error)
+        if self._gate.note_error(error) or isinstance(error, Interrupted):
+            self._judge_state()
         self._exit_if_killed(error)
         if is_success(error) or (error is None and (link.signalled or link.asked_to_stop)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.
@@ -390,8 +391,6 @@ class _Trainer(Ordinary):
             with contextlib.suppress(WorldEnded):
                 self._complete()
         elif isinstance(error, KeyboardInterrupt | SystemExit):
-            if isinstance(error, Interrupted):
-                self._judge_state()
             self._end(Did.FAIL, describe(error))
         elif leftover := self._leftover(error):
             self._end(Did.FAIL, leftover)
@@ -433,10 +432,9 @@ class _Trainer(Ordinary):
         if is_idle and (cut_short := self._generators.cut_short(source)):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
-        is_destroyed = self._groups.gap.begin_if_destroyed()
-        if self._link.complete():
-            if is_destroyed:  # What follows the loop may count on having no group.
-                self._groups.gap.end()
+        with self._groups.gap.completing():
+            is_complete = self._link.complete()
+        if is_complete:
             self._warn_at_the_end()
             self._end(Did.DETACH)
             destroy_group_at_exit()

@@ -1,7 +1,9 @@
 """Between two worlds, no worker saves its shard as the whole model."""
 
+import functools
 import inspect
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -76,7 +78,7 @@ def test_the_gap_begins_at_once_if_the_script_has_destroyed_its_group(
     try:
         if group != "kept":
             dist.destroy_process_group()
-        assert gap.begin_if_destroyed() is (group == "destroyed")
+        gap.begin_if_destroyed()
         if group == "kept":
             dcp.save({"w": torch.ones(1)}, checkpoint_id=tmp_path)
         else:
@@ -86,3 +88,16 @@ def test_the_gap_begins_at_once_if_the_script_has_destroyed_its_group(
         gap.end()
         if dist.is_initialized():
             dist.destroy_process_group()
+
+
+@pytest.mark.filterwarnings("ignore:.*save in a single process")
+def test_the_wait_for_the_end_without_a_group_stops_handlers_but_no_background_save(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    save = functools.partial(dcp.save, {"w": torch.ones(1)}, checkpoint_id=tmp_path, no_dist=True)
+    with Gap().completing(), ThreadPoolExecutor(1) as background:
+        with pytest.raises(RuntimeError, match="would lack the other ranks"):
+            save()
+        background.submit(save).result()
+    save(checkpoint_id=tmp_path / "after")

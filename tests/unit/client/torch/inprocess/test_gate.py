@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,6 +17,7 @@ from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.gate import Iterations, StepGate
 from rdzv.torch.inprocess.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.parts import Parts
+from rdzv.torch.inprocess.undo import has_torn
 
 pytestmark = pytest.mark.torch
 
@@ -100,11 +102,25 @@ def test_s38_a_broken_reduction_in_a_weight_costs_the_state(one: Guarded, reduce
         torch.distributed.all_reduce(tensor)
     later = OSError("a `finally` block has failed too")
     later.__context__ = broken.value
-    one.gate.note_error(later)
+    assert one.gate.note_error(later) is (reduced != "a copy")
     assert one.gate.has_lost_state() is (reduced != "a copy")
     assert one.gate.roll_back() == (2 if reduced == "a copy" else None)
     one.begin()
     assert not one.gate.has_lost_state()
+
+
+def test_s38_a_broken_reduction_in_the_shard_of_a_weight_tears_it() -> None:
+    sharded = Mock(_local_tensor=torch.ones(2))
+    with pytest.raises(ValueError, match="process group") as broken:
+        torch.distributed.all_reduce(sharded._local_tensor)
+    assert has_torn(broken.value, [sharded])
+
+
+def test_ctrl_c_at_the_end_of_a_whole_reduction_keeps_the_state(one: Guarded) -> None:
+    group = Mock(**{"allreduce.return_value.wait.side_effect": KeyboardInterrupt})
+    with pytest.raises(KeyboardInterrupt) as stopped:
+        torch.distributed.all_reduce(next(one.model.parameters()).data, group=group)
+    assert not one.gate.note_error(stopped.value)
 
 
 def test_s38_a_broken_broadcast_of_the_weights_is_undone(one: Guarded) -> None:
