@@ -124,7 +124,7 @@ class Parts:
         self.freezing = Freezing(self.parameters, self.optimizers)
         reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
         self.freezing.reduced = {at for at, one in enumerate(self.parameters) if one in reduced}
-        self.gradients = Gradients(lambda: [*self.parameters, *self._loose()])
+        self.gradients = Gradients(self.weights)
         self.examples = {layout_of(one): one for one in self.parameters if is_sharded(one)}
         self._check({type(one).__name__ for one in (*inner, *self.optimizers)})
         if not self.optimizers and _has_optimizer(dicts) and self._refers_to_weights():
@@ -161,6 +161,9 @@ class Parts:
 
     def _optimized(self) -> list[torch.Tensor]:
         return [parameter for group in self._groups() for parameter in group["params"]]
+
+    def weights(self) -> list[torch.Tensor]:
+        return [*self.parameters, *self._loose()]
 
     def _loose(self) -> list[torch.Tensor]:
         """Return the trained tensors outside the modules, wherever the script keeps them."""
@@ -283,7 +286,7 @@ class Parts:
             with keeping_groups():
                 (load_module if copies else load_optimizer)(one, state)
         self.freezing.brief, self.freezing.reduced = set(brief), set(reduced)
-        for one, flag in pairs([*self.parameters, *self._loose()], trains):
+        for one, flag in pairs(self.weights(), trains):
             one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
         for one, value in pairs(self._loose(), loose):
             one.detach().copy_(value)

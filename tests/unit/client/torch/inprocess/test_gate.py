@@ -116,6 +116,14 @@ def test_s38_a_broken_reduction_in_the_shard_of_a_weight_tears_it() -> None:
     assert has_torn(broken.value, [sharded])
 
 
+def test_s38_a_broken_reduction_tears_a_weight_outside_the_modules_too(one: Guarded) -> None:
+    loose = torch.ones(2, requires_grad=True)
+    one.gate.guard(Parts(({"weight": loose}, torch.optim.SGD([loose]))))
+    with pytest.raises(ValueError, match="process group") as broken:
+        torch.distributed.all_reduce(loose.data)
+    assert one.gate.note_error(broken.value)
+
+
 def test_ctrl_c_at_the_end_of_a_whole_reduction_keeps_the_state(one: Guarded) -> None:
     group = Mock(**{"allreduce.return_value.wait.side_effect": KeyboardInterrupt})
     with pytest.raises(KeyboardInterrupt) as stopped:
