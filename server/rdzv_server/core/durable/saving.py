@@ -27,13 +27,8 @@ _COMPARED = frozenset(
 """These kinds are often marked without a change, so they are compared before a write."""
 
 DEFERRED_PER_STEP = 64
-"""A write takes along this many deferred records more than it has itself. So they cannot pile up,
+"""A write takes along this many deletions more than it has records. So they cannot pile up,
 and one node's write does not pay for the heartbeats of ten thousand others.
-"""
-
-DEFERRED_BYTES_PER_STEP = 1 << 20
-"""It takes along only this many bytes more than it has itself. Otherwise one write of many empty
-keys could store the records of all sessions again, which may be 200 MB.
 """
 
 SWEEP_S = 0.1
@@ -66,14 +61,16 @@ class Saves:
             writers.pop(ANY_RUN, None)
             size = sum(map(len, filter(None, changes.values())))
             earned = len(changes) + size // BYTES_PER_DEFERRED
-            count, room = earned + DEFERRED_PER_STEP, size + DEFERRED_BYTES_PER_STEP
-            for key in _take(marks.acknowledged, writers, count):
-                if (room := room - self._add(tables, key, changes)) <= 0:
+            # Heartbeats change sessions for free, so a write takes along only its own size of them.
+            for key in _take(marks.acknowledged, writers, earned):
+                if (size := size - self._add(tables, key, changes)) <= 0:
                     break
+            count = earned + DEFERRED_PER_STEP
             deleted = list(_take(marks.deferred, writers, count))
             bonus = count - len(deleted) if self._sweeps(tables.t) else 0
             for key in (*deleted, *_take(marks.deferred, [ANY_RUN], max(bonus, earned))):
-                self._add(tables, key, changes)
+                if record_of(tables, key) is None:  # Otherwise it has been written again since.
+                    self._add(tables, key, changes)
         marks.pending.clear()
         return changes
 

@@ -440,23 +440,30 @@ def test_a_write_that_changes_no_key_stores_only_its_reply(lab: RecordingLab) ->
     assert lab.kinds() == {"reply"}
 
 
-def test_l10_a_write_takes_along_only_a_part_of_the_deferred_changes(
-    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("rdzv_server.core.durable.saving.DEFERRED_PER_STEP", 2)
+def test_l10_a_small_write_takes_along_only_one_record_of_a_session(lab: RecordingLab) -> None:
     nodes = lab.world(*"abcdefghij")
     for node in nodes:
         node.ask(msg.Heartbeat(acknowledged=node.join_id))
-    nodes[0].set("k")
-    assert [len(keys) for keys in marks_of(lab).acknowledged.values()] == [5]
-    nodes[0].set("l")
-    assert not marks_of(lab).acknowledged
+    for left in reversed(range(len(nodes))):
+        nodes[0].set("k")
+        assert len(marks_of(lab).acknowledged.get(RUN, ())) == left
+
+
+def test_l10_a_write_takes_along_only_a_part_of_the_deletions(
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(saving, "DEFERRED_PER_STEP", 2)
+    (node,) = lab.world("a")
+    lab.core.tables.save_later(RUN, (("reply", 10**6, number) for number in range(10)))
+    node.set("k")
+    assert len(marks_of(lab).deferred[RUN]) == 5
+    node.set("l")
+    assert not marks_of(lab).deferred
 
 
 def test_l10_a_write_of_many_small_keys_does_not_take_many_large_records_along(
-    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
+    lab: RecordingLab,
 ) -> None:
-    monkeypatch.setattr(saving, "DEFERRED_BYTES_PER_STEP", 0)
     nodes = lab.world(*(letter * 100 for letter in "abcdefghij"))
     for node in nodes:
         node.ask(msg.Heartbeat(acknowledged=node.join_id))
@@ -482,11 +489,10 @@ def test_large_replies_do_not_pile_up_behind_the_deletions_of_small_ones(
     assert sum(key_of(name)[0] == "content" for name in stored if stored[name]) == 1
 
 
-@pytest.mark.parametrize("bonus", ["DEFERRED_PER_STEP", "DEFERRED_BYTES_PER_STEP"])
 def test_acknowledged_replies_do_not_pile_up_behind_the_records_of_sessions(
-    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch, bonus: str
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(saving, bonus, 0)
+    monkeypatch.setattr(saving, "DEFERRED_PER_STEP", 0)
     writer, *others = lab.world(*(letter * 100 for letter in "abcdefghij"))
     for _ in range(10):
         for node in (*others, writer):
@@ -495,11 +501,10 @@ def test_acknowledged_replies_do_not_pile_up_behind_the_records_of_sessions(
         assert sum(key_of(name)[0] == "reply" for name in lab.stored) == 1
 
 
-@pytest.mark.parametrize("bonus", ["DEFERRED_PER_STEP", "DEFERRED_BYTES_PER_STEP"])
 def test_a_run_cannot_keep_its_leftovers_stored_by_means_of_heartbeats(
-    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch, bonus: str
+    lab: RecordingLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(saving, bonus, 0)
+    monkeypatch.setattr(saving, "DEFERRED_PER_STEP", 0)
     writer, *others = lab.world(*"abcdefghij")
     leftovers = marks_of(lab).deferred.setdefault(ANY_RUN, {})
     leftovers.update(dict.fromkeys(("reply", 10**6, number) for number in range(20)))
@@ -616,3 +621,15 @@ def test_a_refused_join_marks_its_session_only_for_a_rank_hint(lab: RecordingLab
         node.join()
     generations.refuse_joins(lab.core.tables, lab.run(), ErrorCode.JOIN_TIMEOUT, "too late")
     assert [key[1] for key in marks_of(lab).pending if key[0] == "session"] == [hinted.session.id]
+
+
+def test_a_deferred_deletion_does_not_rewrite_a_reply_whose_id_is_in_use_again(
+    lab: RecordingLab,
+) -> None:
+    (node,) = lab.world("a")
+    node.ask(msg.KvSet(key="k", value=bytes(1 << 15)))
+    node.ask(msg.KvCas(key="k", expected=b"other", value=b""))
+    lab.core.tables.save_later(RUN, node.session.reply_keys(node.session.replies))
+    lab.since()
+    node.set("small")
+    assert "content" not in {key_of(name)[0] for step in lab.since() for name in step}
