@@ -68,11 +68,19 @@ class Saves:
             count = earned + DEFERRED_PER_STEP
             deleted = list(_take(marks.deferred, writers, count))
             bonus = count - len(deleted) if self._sweeps(tables.t) else 0
-            for key in (*deleted, *_take(marks.deferred, [ANY_RUN], max(bonus, earned))):
-                if record_of(tables, key) is None:  # Otherwise it has been written again since.
-                    self._add(tables, key, changes)
+            deleted += _take(marks.deferred, [ANY_RUN], max(bonus, earned))
+            self._delete_replies(tables, deleted, changes)
         marks.pending.clear()
         return changes
+
+    def _delete_replies(
+        self, tables: Tables, keys: list[Key], changes: dict[bytes, bytes | None]
+    ) -> None:
+        """Store their sessions too. Without its reply, only that record can stop a replay."""
+        gone = [key for key in keys if record_of(tables, key) is None]  # An id may be used again.
+        sessions = dict.fromkeys(("session", key[1]) for key in gone)
+        for key in (*sessions, *gone):
+            self._add(tables, key, changes)
 
     def _sweeps(self, t: float) -> bool:
         if is_due := t >= self._swept_at + SWEEP_S:

@@ -633,3 +633,16 @@ def test_a_deferred_deletion_does_not_rewrite_a_reply_whose_id_is_in_use_again(
     lab.since()
     node.set("small")
     assert "content" not in {key_of(name)[0] for step in lab.since() for name in step}
+
+
+def test_t6_a_reply_is_not_deleted_before_its_acknowledgement_is_stored(lab: RecordingLab) -> None:
+    nodes = lab.world(*"abcdefghij")
+    for node in nodes:
+        node.add("n", request_id=50)
+    for node in nodes:
+        node.ask(msg.Heartbeat(acknowledged=50))
+    nodes[0].add("n", request_id=51)
+    for node in nodes:
+        assert key_bytes(("reply", node.session.id, 50)) not in lab.stored
+        record = lab.stored[key_bytes(("session", node.session.id))]
+        assert unpack(record, StoredSession).acknowledged == 50
