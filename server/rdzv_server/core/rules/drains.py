@@ -10,6 +10,8 @@ the effect on the run.
 from collections import Counter
 from collections.abc import Collection, Iterable
 
+from msgspec.structs import replace
+
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import node_id_suffix
@@ -32,10 +34,11 @@ def drain(tables: Tables, run: Run, ask: msg.Drain, by: str) -> tuple[str, str]:
         text = f"run {run.id!r} can have at most {limits.DRAINS_PER_RUN_MAX} drained nodes"
         raise Refused(ErrorCode.LIMIT_EXCEEDED, text, "Undrain nodes that are gone for good.")
     members = _covered(run, nodes)
-    effect = _drain_effect(tables, run, ask, members)
     urgent = {node for node, entry in run.drains.items() if entry.now}  # Workers may be stopping.
     entries = {n: msg.DrainStatus(node=n, by=by, now=ask.now or n in urgent) for n in nodes}
-    if ask.dry_run or entries.items() <= run.drains.items():
+    is_done = entries.items() <= run.drains.items()  # A retry must not be refused then.
+    effect = _drain_effect(tables, run, replace(ask, force=True) if is_done else ask, members)
+    if ask.dry_run or is_done:
         return "", effect
     run.drains.update(entries)
     _apply(tables, run, nodes)

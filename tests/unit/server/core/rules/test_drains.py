@@ -436,3 +436,10 @@ def test_a_node_that_stood_by_must_receive_the_state_again(lab: Lab) -> None:
     assert "still receiving" in refused(drain(lab, "b", now=True)).message
     train(a)
     effect(drain(lab, "b", now=True))
+
+
+def test_a_drain_that_is_repeated_after_a_restart_is_not_refused(lab: Lab) -> None:
+    lab.world("a", "b", "c", rules=RULES)
+    drain(lab, "c", now=True)
+    lab.restart()
+    expect(msg.Acted, drain(lab, "c", now=True))
