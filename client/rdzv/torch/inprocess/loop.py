@@ -352,7 +352,7 @@ class _Trainer(Ordinary):
         check_together(self._courier, jump if source == "memory" else None, broke=broke)
         if rebuilt:
             self._link.restore_handlers()
-        if has_trained and source == "checkpoint" and dist.get_rank() == 0:
+        if has_trained and source == "checkpoint" and self._link.local_rank == 0:
             log.warning("rdzv: no rank has the newest state, so the job returns to its checkpoint")
         if source == "checkpoint" and parts.optimizers:
             self._link.tell(Did.PROGRESS)

@@ -107,7 +107,7 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
 
 def _last_begun(old: Generation, members: Sequence[Member]) -> Fence:
     """Skip an elastic generation if a participant never heard of it. Nobody has trained in it."""
-    known = (m.join.last for m in members if m.join and m.session.id in old.rank_of)
+    known = (m.join.last for m in members if m.join and old.had(m.session.incarnation))
     last = max((one for one in known if one is not None and one < old.fence), default=None)
     if last is None or not old.elastic:
         return old.fence

@@ -337,3 +337,18 @@ def test_s39_a_participant_that_was_away_for_long_does_not_hide_that_nobody_bega
     a.join(last=first, workers="ready", launch=TRAIN)
     b.join(last=second, workers="ready", launch=TRAIN)
     assert b.assignment.previous == second
+
+
+@pytest.mark.parametrize("is_same_process", [True, False])
+def test_s39_a_participant_that_was_lost_meanwhile_shows_too_that_nobody_began(
+    lab: Lab, is_same_process: bool
+) -> None:
+    a, b = training(lab, policy(2), "a", "b")
+    first = a.live_fence()
+    join(a, b)
+    second = a.live_fence()
+    beat_all(lab, [b], 20)
+    join(b)
+    back = a.hello() if is_same_process else lab.node("a", rules=policy(2), incarnation=2)
+    back.join(last=first, workers="ready", launch=TRAIN)
+    assert back.assignment.previous == (first if is_same_process else second)
