@@ -61,26 +61,36 @@ class Saves:
             writers.pop(ANY_RUN, None)
             size = sum(map(len, filter(None, changes.values())))
             earned = len(changes) + size // BYTES_PER_DEFERRED
-            # Heartbeats change sessions for free, so a write takes along only its own size of them.
+            room = size  # Heartbeats change sessions for free, so a write takes along only as much.
             for key in _take(marks.acknowledged, writers, earned):
-                if (size := size - self._add(tables, key, changes)) <= 0:
+                if (room := room - self._add(tables, key, changes)) <= 0:
                     break
             count = earned + DEFERRED_PER_STEP
-            deleted = list(_take(marks.deferred, writers, count))
-            bonus = count - len(deleted) if self._sweeps(tables.t) else 0
-            deleted += _take(marks.deferred, [ANY_RUN], max(bonus, earned))
-            self._delete_replies(tables, deleted, changes)
+            count -= self._delete(tables, _take(marks.deferred, writers, count), earned, changes)
+            count = max(count if self._sweeps(tables.t) else 0, earned)
+            self._delete(tables, _take(marks.deferred, [ANY_RUN], count), earned, changes)
         marks.pending.clear()
         return changes
 
-    def _delete_replies(
-        self, tables: Tables, keys: list[Key], changes: dict[bytes, bytes | None]
-    ) -> None:
-        """Store their sessions too. Without its reply, only that record can stop a replay."""
-        gone = [key for key in keys if record_of(tables, key) is None]  # An id may be used again.
-        sessions = dict.fromkeys(("session", key[1]) for key in gone)
-        for key in (*sessions, *gone):
+    def _delete(
+        self, tables: Tables, keys: Iterator[Key], earned: int, changes: dict[bytes, bytes | None]
+    ) -> int:
+        """Delete replies and return their number. Stop when they have over `earned` sessions.
+
+        Those are stored too, because without the reply only their record can stop a replay.
+        """
+        sessions, count = set(), 0
+        for key in keys:
+            count += 1
+            if record_of(tables, key) is not None:  # Its id is in use again.
+                continue
             self._add(tables, key, changes)
+            if key[1] in tables.sessions and key[1] not in sessions:
+                sessions.add(key[1])
+                self._add(tables, ("session", key[1]), changes)
+                if len(sessions) > earned:
+                    break
+        return count
 
     def _sweeps(self, t: float) -> bool:
         if is_due := t >= self._swept_at + SWEEP_S:

@@ -641,8 +641,10 @@ def test_t6_a_reply_is_not_deleted_before_its_acknowledgement_is_stored(lab: Rec
         node.add("n", request_id=50)
     for node in nodes:
         node.ask(msg.Heartbeat(acknowledged=50))
+    lab.since()
     nodes[0].add("n", request_id=51)
-    for node in nodes:
-        assert key_bytes(("reply", node.session.id, 50)) not in lab.stored
+    deleted = [n for n in nodes if key_bytes(("reply", n.session.id, 50)) not in lab.stored]
+    assert 1 < len(deleted) < len(nodes) / 2  # A small write must not pay for all of them.
+    for node in deleted:
         record = lab.stored[key_bytes(("session", node.session.id))]
         assert unpack(record, StoredSession).acknowledged == 50
