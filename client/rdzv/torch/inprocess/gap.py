@@ -4,12 +4,11 @@ The script's cleanup could not ask for its rank then, and `dcp.save` would take 
 whole job, and write its shard as a complete model.
 """
 
-import contextlib
 import os
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import NoReturn
 
 import torch
@@ -73,20 +72,24 @@ class Gap:
                 pin_checkpoints(_DeadGroup(*self._place))
             self.begin()
 
-    @contextlib.contextmanager
-    def completing(self) -> Iterator[None]:
-        """Wrap the wait for the other ranks, in which the script may have no group any more.
+    def await_completion(self, wait: Callable[[], bool]) -> bool:
+        """Wait for the other ranks to complete. The script may have destroyed its group already.
 
-        Its signal handlers must not save then. The world lives, so a background save may go on.
+        The world lives meanwhile, so a background save that needs no other rank may go on.
         """
-        if dist.is_initialized() or self._place is not None or os.environ["WORLD_SIZE"] == "1":
-            yield
-            return
-        refuse_saves(only_in=threading.main_thread())
+        if dist.is_initialized() or self._place is not None:
+            return wait()
+        if os.environ["WORLD_SIZE"] != "1":
+            refuse_saves(trusts_no_dist=_is_in_background)
+        is_complete = False
         try:
-            yield
+            is_complete = wait()
         finally:
-            self.end()
+            if is_complete:  # What follows the loop may count on having no group.
+                self.end()
+            else:
+                self.begin_if_destroyed()
+        return is_complete
 
     def end(self) -> None:
         self._place, self._refuses_saves = None, False
@@ -104,8 +107,12 @@ class Gap:
             else:
                 _init_dead_group(rank, size)
         if self._refuses_saves:
-            refuse_saves(unless_no_dist=True)
+            refuse_saves(trusts_no_dist=lambda: True)
         self._place = None
+
+
+def _is_in_background() -> bool:
+    return threading.current_thread() is not threading.main_thread()
 
 
 def _init_dead_group(rank: int, size: int) -> None:
@@ -114,15 +121,14 @@ def _init_dead_group(rank: int, size: int) -> None:
     dist.init_process_group(BACKEND, store=dist.HashStore(), rank=rank, world_size=size)
 
 
-def refuse_saves(*, unless_no_dist: bool = False, only_in: threading.Thread | None = None) -> None:
+def refuse_saves(*, trusts_no_dist: Callable[[], bool] = lambda: False) -> None:
     """A save reports its use before it writes anything. That works without importing `dcp` here.
 
     Without a group, `no_dist` proves nothing: scripts pass `no_dist=not dist.is_initialized()`.
     """
 
     def report_use(name: str) -> None:
-        applies = name in _SAVES and only_in in (None, threading.current_thread())
-        if applies and not (unless_no_dist and sys._getframe(1).f_locals.get("no_dist")):
+        if name in _SAVES and not (trusts_no_dist() and sys._getframe(1).f_locals.get("no_dist")):
             # The loop would swallow a collective's error, and with it the signal behind this save.
             raise RuntimeError("the world has ended, so this checkpoint would lack the other ranks")
         _report_use(name)

@@ -432,9 +432,7 @@ class _Trainer(Ordinary):
         if is_idle and (cut_short := self._generators.cut_short(source)):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
-        with self._groups.gap.completing():
-            is_complete = self._link.complete()
-        if is_complete:
+        if self._groups.gap.await_completion(self._link.complete):
             self._warn_at_the_end()
             self._end(Did.DETACH)
             destroy_group_at_exit()

@@ -17,6 +17,7 @@ FORWARD_BUFFERS = {*STATISTICS, "_u", "_v", "weight_u", "weight_v"}
 
 _EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 _REDUCTIONS = ("all_reduce", "all_reduce_coalesced", "reduce")
+_PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 class Witness:
@@ -176,9 +177,7 @@ def has_torn(error: BaseException | None, weights: Iterable[torch.Tensor]) -> bo
 
 def _reduced_in_place(error: BaseException | None) -> Iterator[object]:
     while error is not None:
-        # A signal is handled once the reduction has ended. If that has failed, it is the context.
-        is_signal = isinstance(error, KeyboardInterrupt | SystemExit)
-        for frame, _ in traceback.walk_tb(None if is_signal else error.__traceback__):
+        for frame, _ in traceback.walk_tb(error.__traceback__):
             code = frame.f_code
             if code.co_filename.endswith("/distributed_c10d.py") and code.co_name in _REDUCTIONS:
                 yield from frame.f_locals.get("tensors", [frame.f_locals.get("tensor")])
@@ -186,6 +185,9 @@ def _reduced_in_place(error: BaseException | None) -> Iterator[object]:
 
 
 def _storages(tensors: Iterable[object]) -> set[int]:
-    local = (getattr(one, "_local_tensor", one) for one in tensors)  # A DTensor has no storage.
-    readable = (one for one in local if isinstance(one, torch.Tensor) and is_readable(one))
-    return {one.untyped_storage().data_ptr() for one in readable}
+    """A subclass, such as DTensor, may have no storage of its own."""
+    return {
+        one.untyped_storage().data_ptr()
+        for one in (getattr(whole, "_local_tensor", whole) for whole in tensors)
+        if isinstance(one, torch.Tensor) and type(one) in _PLAIN and one.layout == torch.strided
+    } - {0}

@@ -1,5 +1,6 @@
 """Between two worlds, no worker saves its shard as the whole model."""
 
+import contextlib
 import functools
 import inspect
 from collections.abc import Iterator
@@ -91,13 +92,31 @@ def test_the_gap_begins_at_once_if_the_script_has_destroyed_its_group(
 
 
 @pytest.mark.filterwarnings("ignore:.*save in a single process")
-def test_the_wait_for_the_end_without_a_group_stops_handlers_but_no_background_save(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+@pytest.mark.parametrize("ending", ["completion", "a loss", "Ctrl-C"])
+def test_the_wait_for_the_end_without_a_group_allows_only_a_lone_save_in_the_background(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ending: str
 ) -> None:
+    monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    save = functools.partial(dcp.save, {"w": torch.ones(1)}, checkpoint_id=tmp_path, no_dist=True)
-    with Gap().completing(), ThreadPoolExecutor(1) as background:
-        with pytest.raises(RuntimeError, match="would lack the other ranks"):
-            save()
-        background.submit(save).result()
-    save(checkpoint_id=tmp_path / "after")
+    save = functools.partial(dcp.save, {"w": torch.ones(1)}, checkpoint_id=tmp_path)
+    refused = functools.partial(pytest.raises, RuntimeError, match="would lack the other ranks")
+
+    def wait() -> bool:
+        with refused():
+            save(no_dist=True)  # A signal handler would do this.
+        with ThreadPoolExecutor(1) as background:
+            with refused():
+                background.submit(save).result()
+            background.submit(save, no_dist=True).result()
+        if ending == "Ctrl-C":
+            raise KeyboardInterrupt
+        return ending == "completion"
+
+    gap = Gap()
+    try:
+        with contextlib.suppress(KeyboardInterrupt):
+            gap.await_completion(wait)
+        with contextlib.nullcontext() if ending == "completion" else refused():
+            save(checkpoint_id=tmp_path / "after")
+    finally:
+        gap.end()

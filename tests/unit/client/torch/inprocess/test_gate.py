@@ -110,7 +110,7 @@ def test_s38_a_broken_reduction_in_a_weight_costs_the_state(one: Guarded, reduce
 
 
 def test_s38_a_broken_reduction_in_the_shard_of_a_weight_tears_it() -> None:
-    sharded = Mock(_local_tensor=torch.ones(2))
+    sharded = Mock(_local_tensor=torch.ones(2, dtype=torch.complex64))
     with pytest.raises(ValueError, match="process group") as broken:
         torch.distributed.all_reduce(sharded._local_tensor)
     assert has_torn(broken.value, [sharded])
@@ -124,11 +124,12 @@ def test_s38_a_broken_reduction_tears_a_weight_outside_the_modules_too(one: Guar
     assert one.gate.note_error(broken.value)
 
 
-def test_ctrl_c_at_the_end_of_a_whole_reduction_keeps_the_state(one: Guarded) -> None:
+def test_ctrl_c_in_a_reduction_costs_the_state_too(one: Guarded) -> None:
+    """The weight may hold a sum that the script has yet to divide."""
     group = Mock(**{"allreduce.return_value.wait.side_effect": KeyboardInterrupt})
     with pytest.raises(KeyboardInterrupt) as stopped:
         torch.distributed.all_reduce(next(one.model.parameters()).data, group=group)
-    assert not one.gate.note_error(stopped.value)
+    assert one.gate.note_error(stopped.value)
 
 
 def test_s38_a_broken_broadcast_of_the_weights_is_undone(one: Guarded) -> None:
