@@ -1,5 +1,6 @@
 """Runs work that may block away from the engine's thread, so that it cannot stop heartbeats."""
 
+import _thread
 import contextlib
 import logging
 import queue
@@ -45,11 +46,19 @@ class LazyThread:
         self._started = threading.Lock()
 
     def start(self) -> None:
-        if self._started.acquire(blocking=False):
-            try:
-                self._thread.start()
-            except RuntimeError:  # The process has too many threads. The next call tries again.
-                self._started.release()
+        if not self._started.acquire(blocking=False):
+            return
+        if threading.get_ident() == threading.main_thread().ident:
+            # A signal handler that raises inside `Thread.start` kills the new thread.
+            self._attempt(_thread.start_new_thread, self._attempt, (self._thread.start,))
+        else:
+            self._attempt(self._thread.start)
+
+    def _attempt(self, start: Callable[..., object], *arguments: object) -> None:
+        try:
+            start(*arguments)
+        except RuntimeError:  # The process has too many threads. The next call tries again.
+            self._started.release()
 
     def join(self, timeout_s: float) -> None:
         """Wait for its end, if it was started."""

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from rdzv.engine import background
-from rdzv.engine.background import LINES_MAX, BackgroundLog
+from rdzv.engine.background import LINES_MAX, BackgroundLog, LazyThread
 
 
 def test_a_blocked_log_keeps_the_first_lines_and_counts_the_rest(
@@ -30,3 +30,20 @@ def test_a_blocked_log_keeps_the_first_lines_and_counts_the_rest(
     lines = caplog.messages
     lines.remove("rdzv dropped 7 lines because the log was blocked")
     assert lines == ["first", *map(str, range(LINES_MAX))]
+
+
+def test_a_signal_handler_cannot_kill_a_thread_that_is_starting(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    start, ran = threading.Thread.start, threading.Event()
+
+    def interrupted(thread: threading.Thread) -> None:
+        if threading.get_ident() == threading.main_thread().ident:  # Handlers run only there.
+            raise InterruptedError
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", interrupted)
+    thread = LazyThread("lazy", ran.set)
+    thread.start()
+    thread.join(30)
+    assert ran.is_set()
