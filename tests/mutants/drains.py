@@ -10,7 +10,7 @@ from tests.mutants.mutant import Patch, mutant
 from tests.sim.world import Mode
 
 
-@mutant("S36", Mode.OPERATED, seed=3)
+@mutant("S36", Mode.OPERATED, seed=1)
 def new_process_escapes_the_drain(patch: Patch) -> None:
     """A drain covers only the members that were there."""
     enter = roster.enter
