@@ -50,13 +50,16 @@ class LazyThread:
             return
         if threading.get_ident() == threading.main_thread().ident:
             # A signal handler that raises inside `Thread.start` kills the new thread.
-            self._attempt(_thread.start_new_thread, self._attempt, (self._thread.start,))
+            try:
+                _thread.start_new_thread(self._start_here, ())
+            except RuntimeError:
+                self._started.release()
         else:
-            self._attempt(self._thread.start)
+            self._start_here()
 
-    def _attempt(self, start: Callable[..., object], *arguments: object) -> None:
+    def _start_here(self) -> None:
         try:
-            start(*arguments)
+            self._thread.start()
         except RuntimeError:  # The process has too many threads. The next call tries again.
             self._started.release()
 

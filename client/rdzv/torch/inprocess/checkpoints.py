@@ -95,7 +95,12 @@ def pin_checkpoints(group: dist.ProcessGroup | None) -> None:
     for one in _in_use("utils", "_DistWrapper"):
         if one.group is None:
             one.group = group
-    for thread in _threads_before_save():  # They have no group to tie yet.
+    abandon_staged_saves()  # They have no group to tie yet.
+
+
+def abandon_staged_saves(*, spares_lone: bool = False) -> None:
+    """Make each `async_save` fail that still waits for its copy of the state."""
+    for thread in _threads_before_save(spares_lone):
         raise_in_thread(thread, _AbandonedSaveError)
 
 
@@ -104,17 +109,17 @@ class _AbandonedSaveError(dist.DistBackendError):
         super().__init__(text)
 
 
-def _threads_before_save() -> list[int]:
+def _threads_before_save(spares_lone: bool) -> list[int]:
     """No variable may keep this thread's own frame. That cycle would keep the old group alive."""
     return [
         thread
         for thread, top in sys._current_frames().items()
-        if any(map(_awaits_staging, _in_dcp(top)))
+        if any(_awaits_staging(frame, spares_lone) for frame in _in_dcp(top))
     ]
 
 
-def _awaits_staging(frame: FrameType) -> bool:
-    if frame.f_code.co_name != "save_wrapper":
+def _awaits_staging(frame: FrameType, spares_lone: bool) -> bool:
+    if frame.f_code.co_name != "save_wrapper" or (spares_lone and frame.f_locals.get("no_dist")):
         return False
     staging = frame.f_locals.get("staging_future_or_state_dict")
     return isinstance(staging, Future) and not staging.done()

@@ -14,7 +14,7 @@ from typing import NoReturn
 import torch
 import torch.distributed as dist
 
-from rdzv.torch.inprocess.checkpoints import pin_checkpoints
+from rdzv.torch.inprocess.checkpoints import abandon_staged_saves, pin_checkpoints
 
 BACKEND = "rdzv_ended"
 
@@ -81,6 +81,7 @@ class Gap:
             return wait()
         if os.environ["WORLD_SIZE"] != "1":
             refuse_saves(trusts_no_dist=_is_in_background)
+            abandon_staged_saves(spares_lone=True)  # They may begin only after this wait.
         is_complete = False
         try:
             is_complete = wait()

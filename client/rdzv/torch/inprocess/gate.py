@@ -212,7 +212,7 @@ class StepGate:
 
     def note_error(self, error: BaseException | None) -> bool:
         """Look at the error that has ended the script's block. Return True if it tore a weight."""
-        if has_torn(error, self._parts.weights()):
+        if error is not None and has_torn(error, self._parts.weights()):
             self._is_torn = True
             log.warning(
                 "rdzv: this rank's state is lost. The world ended while the ranks were reducing "

@@ -460,11 +460,17 @@ def set_modes(modules: list[torch.nn.Module], modes: list[bool]) -> None:
         module.training = training
 
 
+def plain_part(whole: object) -> torch.Tensor | None:
+    """Return this rank's values, if they are in an ordinary dense tensor with its own storage."""
+    local: Any = getattr(whole, "_local_tensor", whole)
+    is_plain = type(local) in (torch.Tensor, torch.nn.Parameter) and local.layout is torch.strided
+    return local if is_plain else None
+
+
 def is_readable(weight: torch.Tensor) -> bool:
     """Leave out quantized and sparse weights, and those that a library has moved away."""
-    local = getattr(weight, "_local_tensor", weight)
-    plain = type(local) in (torch.Tensor, torch.nn.Parameter) and local.layout is torch.strided
-    if not plain or local.is_meta or not local.is_floating_point():
+    local = plain_part(weight)
+    if local is None or local.is_meta or not local.is_floating_point():
         return False
     return bool(local.untyped_storage().size() > 0)
 

@@ -7,7 +7,14 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 
-from rdzv.torch.inprocess.parts import STATISTICS, Parts, first_values, is_readable, set_modes
+from rdzv.torch.inprocess.parts import (
+    STATISTICS,
+    Parts,
+    first_values,
+    is_readable,
+    plain_part,
+    set_modes,
+)
 
 SAMPLE_VALUES = 256
 """A swap changes nearly all weights, so a few of them show it."""
@@ -17,7 +24,6 @@ FORWARD_BUFFERS = {*STATISTICS, "_u", "_v", "weight_u", "weight_v"}
 
 _EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 _REDUCTIONS = ("all_reduce", "all_reduce_coalesced", "reduce")
-_PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 class Witness:
@@ -166,7 +172,7 @@ def _same(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
     return (one == other) | (one.isnan() & other.isnan())
 
 
-def has_torn(error: BaseException | None, weights: Iterable[torch.Tensor]) -> bool:
+def has_torn(error: BaseException, weights: Iterable[torch.Tensor]) -> bool:
     """Return True if the error, or its cause, has cut short a reduction in one of these weights.
 
     A part of that weight may then hold a sum, and nobody has kept the old values.
@@ -185,9 +191,5 @@ def _reduced_in_place(error: BaseException | None) -> Iterator[object]:
 
 
 def _storages(tensors: Iterable[object]) -> set[int]:
-    """A subclass, such as DTensor, may have no storage of its own."""
-    return {
-        one.untyped_storage().data_ptr()
-        for one in (getattr(whole, "_local_tensor", whole) for whole in tensors)
-        if isinstance(one, torch.Tensor) and type(one) in _PLAIN and one.layout == torch.strided
-    } - {0}
+    plain = (one for one in map(plain_part, tensors) if one is not None)
+    return {one.untyped_storage().data_ptr() for one in plain} - {0}

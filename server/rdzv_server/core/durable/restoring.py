@@ -222,7 +222,7 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
         if (live := run.live) is not None and (rank := live.rank_of.get(session.id)) != part.seat:
             member.seat = rank  # The server stopped before it had answered this node's join.
             tables.save("session", session.id)
-        member.has_state = live is not None and live.elastic and member.seat is not None
+        member.has_state = part.has_state and member.seat is not None
         member.successor, member.first_on_host = part.successor, part.first_on_host
         member.deferred, member.listed_as = part.deferred, part.listed_as
         roster.enter(run, member)

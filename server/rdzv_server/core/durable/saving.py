@@ -318,6 +318,7 @@ def _session(session: Session) -> records.StoredSession:
             member.first_on_host,
             member.deferred and _deferred(member.deferred),
             member.listed_as,
+            member.has_state,
         ),
     )
 

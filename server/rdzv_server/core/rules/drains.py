@@ -264,7 +264,7 @@ def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
             "With `--force`, the spares continue from the last checkpoint.",
         )
     # Between two generations, the workers of a node with a rank may have restarted.
-    all_have_it = run.live is not None and run.live.trained
+    all_have_it = run.live is not None and (run.live.shares_state or not run.live.elastic)
     holders = None if all_have_it else {m for m in run.members.values() if m.has_state}
     if holders and holders.isdisjoint(staying):
         raise Refused(

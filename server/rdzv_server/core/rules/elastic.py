@@ -18,7 +18,7 @@ from rdzv_server.core.state.tables import Tables
 
 def note_training(tables: Tables, run: Run, generation: Generation) -> None:
     """Handle a node's report that all workers of its generation are elastic and have the state."""
-    generation.trained = True
+    generation.trained = generation.shares_state = True
     if not generation.elastic:
         generation.elastic = True
         tables.save("end", run.id)

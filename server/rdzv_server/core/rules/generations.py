@@ -457,7 +457,7 @@ def refuse_joins(tables: Tables, run: Run, code: ErrorCode, text: str) -> None:
 def refuse_join(tables: Tables, run: Run, member: Member, refusal: Error) -> None:
     join, member.join = member.join, None
     run.joins.pop(member.node_id, None)
-    if member.hint is not None or member.drained_hint is not None:  # Thousands may time out now.
+    if member.stored_hint is not None:  # Thousands may time out now.
         tables.save_hints(member)
     roster.release_hint(run, member)
     roster.recount(run, member)

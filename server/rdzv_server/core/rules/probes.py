@@ -95,8 +95,10 @@ def workers_connected(tables: Tables, session: Session, report: WorkersUp) -> Do
     run, generation = waits.generation_of(tables, session, report.fence)
     if report.elastic:
         elastic.note_training(tables, run, generation)
-        if session.member is not None:
-            session.member.has_state, session.member.connecting = True, False
+        if (member := session.member) is not None:
+            if not member.has_state:
+                tables.save("session", session.id)
+            member.has_state, member.connecting = True, False
     if report.elastic or not generation.elastic:  # Elastic workers connect before they get state.
         history.workers_up(tables, run, session)
     return Done()

@@ -70,6 +70,7 @@ class StoredMember(_Stored, frozen=True):
     first_on_host: bool = False
     deferred: Join | None = None
     listed_as: str = ""
+    has_state: bool = False
 
 
 class StoredRun(_Stored, frozen=True):

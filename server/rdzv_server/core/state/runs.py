@@ -198,6 +198,8 @@ class Generation(Struct):
     """The last generation before it that may have trained. It is not stored."""
     trained: bool = True
     """False for an elastic generation until its workers are up. It has written no checkpoint."""
+    shares_state: bool = False
+    """All its elastic workers have the state. A restart forgets this, but assumes `trained`."""
     _incarnations: frozenset[bytes] = frozenset()
     _by_host: dict[str, set[int]] = msgspec.field(default_factory=dict)
 

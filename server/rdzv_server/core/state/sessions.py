@@ -244,7 +244,7 @@ class Member:
     heirs: "tuple[Member, ...]" = ()
     """The members whose rival it is, in their order."""
     has_state: bool = False
-    """Its elastic workers have reported the training state since they and this server started."""
+    """Its elastic workers have reported the training state since they started."""
     finished: bool = False
     kind: Kind = Kind.ASIDE
     gave_up: bool = False

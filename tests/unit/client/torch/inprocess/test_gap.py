@@ -4,8 +4,9 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ import torch.distributed.checkpoint as dcp
 
 from rdzv.torch.inprocess.gap import Gap
 from rdzv.torch.inprocess.groups import is_collective_error
+from tests.kit.wait import TIMEOUT_S, until
 from tests.unit.client.torch.inprocess.alone import init_alone
 
 pytestmark = [
@@ -120,3 +122,22 @@ def test_the_wait_for_the_end_without_a_group_allows_only_a_lone_save_in_the_bac
             save(checkpoint_id=tmp_path / "after")
     finally:
         gap.end()
+
+
+@pytest.mark.filterwarnings("ignore:.*save in a single process")
+@pytest.mark.parametrize("no_dist", [False, True])
+def test_a_shared_save_that_is_staged_only_after_the_end_of_its_group_fails(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, no_dist: bool
+) -> None:
+    executors = pytest.importorskip("torch.distributed.checkpoint._async_thread_executor")
+    if not hasattr(executors, "save_wrapper"):
+        pytest.skip("this torch does not stage in the background")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    staging: Any = Future()
+    executor = executors._ThreadBasedAsyncCheckpointExecutor()
+    saved = executor.execute_save(staging, checkpoint_id=tmp_path, no_dist=no_dist)
+    until(lambda: staging._condition._waiters, TIMEOUT_S, "the save waits for its state")
+    assert Gap().await_completion(lambda: True)
+    staging.set_result({"w": torch.ones(1)})
+    assert (saved.exception(TIMEOUT_S) is None) == no_dist
+    assert (tmp_path / ".metadata").exists() == no_dist

@@ -298,30 +298,43 @@ def test_a_holder_that_cannot_fill_a_segment_does_not_keep_the_state(lab: Lab) -
     assert "training state" in refused(drain(lab, "a", now=True)).message
 
 
-@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("restart", ["never", "before it comes", "while it receives", "after that"])
 def test_the_holder_is_protected_until_a_newcomer_has_received_the_state(
-    lab: Lab, restarts: bool
+    lab: Lab, restart: str
 ) -> None:
+    def pass_moment(moment: str, *nodes: Node) -> None:
+        if moment == restart:
+            lab.restart()
+            for node in nodes:
+                node.resume()
+
     rules = policy(1, 2, last_call_s=0)
     old = lab.node("old", rules=rules).join(workers="ready")
     old.ask(msg.WorkersUp(fence=old.assignment.fence, elastic=True))
-    if restarts:
-        lab.restart()
-        old.resume()
+    pass_moment("before it comes", old)
     new = lab.node("new", rules=rules).join(workers="ready")
     old.join(workers="ready")
+    pass_moment("while it receives", old, new)
     assert "still receiving" in refused(drain(lab, "old", now=True)).message
     new.ask(msg.WorkersUp(fence=new.assignment.fence, elastic=True))
+    pass_moment("after that", old, new)
     assert "with 1 node" in effect(drain(lab, "old", now=True))
 
 
-def test_a_newcomer_without_the_state_does_not_count_while_the_run_gathers(lab: Lab) -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_newcomer_without_the_state_does_not_count_while_the_run_gathers(
+    lab: Lab, restarts: bool
+) -> None:
     rules = policy(1, 2, last_call_s=0)
     old = lab.node("old", rules=rules).join(workers="ready")
     old.ask(msg.WorkersUp(fence=old.assignment.fence, elastic=True))
     new = lab.node("new", rules=rules).join(workers="ready")
     old.join(workers="ready")
     new.join(workers="ready")
+    if restarts:
+        lab.restart()
+        for node in (old, new):
+            node.resume()
     assert lab.run().live is None
     assert "still receiving" in refused(drain(lab, "old", now=True)).message
 
