@@ -228,7 +228,10 @@ def _evicted(tables: Tables, run: Run, scope: int, name: str, decision: RoundRes
     tables.cleaned_up += len(decision.answered)
     for session_id, request_id in decision.answered:
         session = tables.sessions.get(session_id)
-        if session is not None and request_id in session.transient:
+        if session is None or request_id not in session.transient:
+            continue
+        # A client may have used the id again, for a large reply. An error may have lost its text.
+        if (reply := session.replies.get(request_id)) is decision.reply or type(reply) is Error:
             session.transient.discard(request_id)
             tables.save("reply", session_id, request_id)
             moved += 1

@@ -375,6 +375,20 @@ def test_an_evicted_barrier_loses_its_records(
     assert names == {"two", "three"}
 
 
+@pytest.mark.parametrize("is_used_again", [False, True])
+def test_an_evicted_decision_stores_only_its_own_reply(
+    lab: RecordingLab, is_used_again: bool
+) -> None:
+    (a,) = lab.world("a")
+    a.meet("small", request_id=1000)
+    if is_used_again:
+        a.ask(msg.Heartbeat(settled=1000))
+        a.meet("large", request_id=1000, payload=bytes(1 << 15))
+    for _ in range(limits.BARRIER_ROUNDS_KEPT):
+        a.meet("small")
+    assert (key_bytes(("reply", a.session.id, 1000)) in lab.stored) != is_used_again
+
+
 def test_only_as_many_decisions_are_stored_as_are_kept(lab: RecordingLab) -> None:
     (a,) = lab.world("a")
     for _ in range(20):
