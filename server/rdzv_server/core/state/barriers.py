@@ -180,6 +180,13 @@ class BarrierRounds(Struct, eq=False):
         """The memory that past rounds take."""
         return MEMBER_BYTES * len(self.had) + sum(decision.size for decision in self.decisions)
 
+    def is_droppable(self) -> bool:
+        """One step may have to store all its unacknowledged replies again, so they must be small.
+
+        The rounds of a large history go one by one instead, when others need their room.
+        """
+        return not self.arrivals and self.history_size() <= limits.BARRIER_PAYLOADS_BYTES_MAX
+
     def cost(self, arrival: Arrival) -> int:
         """The memory that one more arrival adds. The first one brings the terms."""
         terms = 0 if self.arrivals or self.terms is None else self.terms.size()
@@ -233,7 +240,7 @@ class Barriers:
         """
         if len(self._by_name) < limits.BARRIER_NAMES_MAX:
             return None
-        idle = next((b for b in self._by_name.values() if not b.arrivals), None)
+        idle = next((b for b in self._by_name.values() if b.is_droppable()), None)
         if idle is None:
             raise Refused(ErrorCode.LIMIT_EXCEEDED, f"{len(self)} barriers of {where} are in use")
         self.usage.history_bytes -= idle.history_size()

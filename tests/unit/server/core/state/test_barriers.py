@@ -81,6 +81,19 @@ def test_an_emptied_round_keeps_its_number() -> None:
     assert (barrier.round, barrier.terms, barrier.missing(8)) == (1, None, [])
 
 
+def test_l10_a_barrier_with_a_large_history_is_not_dropped_in_one_step(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "BARRIER_NAMES_MAX", 2)
+    barriers, large, small = Barriers(), BarrierRounds("large", ""), BarrierRounds("small", "")
+    for _ in range(5):
+        large.terms = Terms("count", 1)
+        large.decide(Released(round=large.round, payloads=[bytes(1 << 20)]))
+    for barrier in (large, small):
+        barriers.add(barrier)
+    assert barriers.make_room("run") is small
+
+
 def test_the_least_recently_used_barrier_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "BARRIER_NAMES_MAX", 2)
     barriers = Barriers()
