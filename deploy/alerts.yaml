@@ -125,6 +125,14 @@ groups:
         annotations:
           summary: All nodes of the server {{ $labels.instance }} have fallen silent at once.
           description: Check its network, its firewall, and whether it refuses the nodes' tokens.
+      - alert: RdzvRefusesAll
+        # Refused nodes try for 5 minutes, so there is little time.
+        expr: increase(rdzv_auth_denied_total[2m]) > 10 and rdzv_sessions == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The server {{ $labels.instance }} has no nodes, and refuses the credentials of those that try.
+          description: Run `rdzv status` to see who. Check its --token-file and --tls-client-ca.
       - alert: RdzvCannotLead
         expr: rdzv_cannot_lead == 1
         for: 5m

@@ -195,6 +195,15 @@ tests:
       - {eval_time: 1m, expr: *firing}
       - {eval_time: 3m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvHearsNobody"}', value: 1}]}
 
+  - name: one client has a wrong token, and later the server has
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_auth_denied_total{job="rdzv",instance="a"}', values: 0+30x8}
+      - {series: 'rdzv_sessions{job="rdzv",instance="a"}', values: 6+0x4 0+0x3}
+    promql_expr_test:
+      - {eval_time: 4m, expr: *firing}
+      - {eval_time: 6m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvRefusesAll"}', value: 1}]}
+
   - name: a standby has lost etcd
     interval: 1m
     input_series:
