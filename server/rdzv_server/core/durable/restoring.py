@@ -35,7 +35,7 @@ _ByKind = dict[str, list[tuple[Key, bytes]]]
 
 KINDS = frozenset(
     (
-        "drain", "expected",
+        "drain", "expected", "acknowledged",
         "meta", "fenced", "tomb", "run", "generation", "end", "session", "reply", "key", "revision",
         "barrier", "decision", "seen", "lost", "aside", "content", "history", *records.NCCL,
     )
@@ -114,6 +114,7 @@ def _fill(tables: Tables, by_kind: _ByKind) -> None:
         generation.finished, generation.ended = set(end.finished), end.ended
         generation.elastic = end.elastic
     _sessions(tables, by_kind.get("session", []))
+    _acknowledgements(tables, by_kind)
     _replies(tables, by_kind)
     _spaces(tables, by_kind)
     _communicators(tables, by_kind)
@@ -231,6 +232,17 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
         roster.take_hint(run, member, None if taken else part.hint, None)
         roster.recount(run, member)
         run.seen[member.node_id] = None
+
+
+def _acknowledgements(tables: Tables, by_kind: _ByKind) -> None:
+    for session in tables.sessions.values():
+        if session.acknowledged:  # An older server stored it with the session.
+            tables.save_all((kind, session.id) for kind in ("session", "acknowledged"))
+    for key, up_to in _rows(by_kind, "acknowledged", int):
+        if key[1] in tables.sessions:
+            tables.sessions[int(key[1])].acknowledged = up_to
+        else:
+            tables.save(*key)
 
 
 def _replies(tables: Tables, by_kind: _ByKind) -> None:

@@ -23,7 +23,7 @@ from rdzv_server.core.state.tables import ANY_RUN, Marks, Tables
 
 _COMPARED = frozenset(
     ("meta", "run", "expected", "session", "generation", "end", "barrier", "revision", "history")
-).union(records.NCCL)
+).union(records.NCCL, ["acknowledged"])
 """These kinds are often marked without a change, so they are compared before a write."""
 
 DEFERRED_PER_STEP = 64
@@ -61,36 +61,22 @@ class Saves:
             writers.pop(ANY_RUN, None)
             size = sum(map(len, filter(None, changes.values())))
             earned = len(changes) + size // BYTES_PER_DEFERRED
-            room = size  # Heartbeats change sessions for free, so a write takes along only as much.
             for key in _take(marks.acknowledged, writers, earned):
-                if (room := room - self._add(tables, key, changes)) <= 0:
-                    break
+                self._add(tables, key, changes)
             count = earned + DEFERRED_PER_STEP
-            count -= self._delete(tables, _take(marks.deferred, writers, count), earned, changes)
+            count -= self._delete(tables, list(_take(marks.deferred, writers, count)), changes)
             count = max(count if self._sweeps(tables.t) else 0, earned)
-            self._delete(tables, _take(marks.deferred, [ANY_RUN], count), earned, changes)
+            self._delete(tables, list(_take(marks.deferred, [ANY_RUN], count)), changes)
         marks.pending.clear()
         return changes
 
-    def _delete(
-        self, tables: Tables, keys: Iterator[Key], earned: int, changes: dict[bytes, bytes | None]
-    ) -> int:
-        """Delete replies and return their number. Stop when they have over `earned` sessions.
-
-        Those are stored too, because without the reply only their record can stop a replay.
-        """
-        sessions, count = set(), 0
+    def _delete(self, tables: Tables, keys: list[Key], changes: dict[bytes, bytes | None]) -> int:
+        """Delete replies and return their number. Then only the acknowledgement stops a replay."""
         for key in keys:
-            count += 1
-            if record_of(tables, key) is not None:  # Its id is in use again.
-                continue
-            self._add(tables, key, changes)
-            if key[1] in tables.sessions and key[1] not in sessions:
-                sessions.add(key[1])
-                self._add(tables, ("session", key[1]), changes)
-                if len(sessions) > earned:
-                    break
-        return count
+            if record_of(tables, key) is None:  # Otherwise its id is in use again.
+                self._add(tables, key, changes)
+                self._add(tables, ("acknowledged", key[1]), changes)
+        return len(keys)
 
     def _sweeps(self, t: float) -> bool:
         if is_due := t >= self._swept_at + SWEEP_S:
@@ -104,15 +90,17 @@ class Saves:
         elif key[0] == "reply":
             self._contents.add(key, record)
 
-    def _add(self, tables: Tables, key: Key, changes: dict[bytes, bytes | None]) -> int:
-        """Add a record unless it is known to be unchanged. Return its size in either case."""
+    def _add(self, tables: Tables, key: Key, changes: dict[bytes, bytes | None]) -> None:
+        """Add a record unless it is known to be unchanged."""
         record = record_of(tables, key)
+        if key[0] == "session" and record is None:
+            self._add(tables, ("acknowledged", key[1]), changes)
         if key[0] in _COMPARED:
             if record is None:
                 if self._written.pop(key, None) is None:
-                    return 0
+                    return
             elif self._written.get(key) == hash(record):
-                return len(record)
+                return
             else:
                 self._written[key] = hash(record)
         elif key[0] == "reply":
@@ -120,11 +108,10 @@ class Saves:
             if record is not None and self._contents.add(key, record):
                 changes.update(_content(tables, key, record))
         changes[records.key_bytes(key)] = record
-        return len(record or b"")
 
 
 def _take(queues: dict[str, dict[Key, None]], runs: Iterable[str], count: int) -> Iterator[Key]:
-    """Remove the oldest marks of these runs, as far as the caller goes, and `count` at most."""
+    """Remove the oldest marks of these runs, and `count` at most."""
     for run_id in runs:
         queue = queues.get(run_id, {})
         for key in list(islice(queue, count)):
@@ -137,7 +124,7 @@ def _take(queues: dict[str, dict[Key, None]], runs: Iterable[str], count: int) -
 
 def _run_of(tables: Tables, key: Key) -> str:
     match key:
-        case ("session" | "reply", int(number), *_) if number in tables.sessions:
+        case ("session" | "reply" | "acknowledged", int(number), *_) if number in tables.sessions:
             return tables.sessions[number].run_id
         case (_, str(run_id), *_):
             return run_id
@@ -195,6 +182,9 @@ def record_of(tables: Tables, key: Key) -> bytes | None:
         case ("session", int(number)):
             session = tables.sessions.get(number)
             return None if session is None else pack(_session(session))
+        case ("acknowledged", int(number)):
+            session = tables.sessions.get(number)
+            return pack(session.acknowledged) if session and session.acknowledged else None
         case ("reply", int(number), int(request_id)):
             session = tables.sessions.get(number)
             return None if session is None else _reply(session, request_id)
@@ -225,6 +215,7 @@ def _keys(tables: Tables) -> Iterator[Key]:
     yield ("meta",)
     for session in tables.sessions.values():
         yield ("session", session.id)
+        yield ("acknowledged", session.id)
         for request_id in session.replies:
             yield ("reply", session.id, request_id)
     yield from (("fenced", number) for number in tables.fenced)
@@ -303,7 +294,7 @@ def _session(session: Session) -> records.StoredSession:
         lease_s=session.lease_s,
         client=session.client,
         domain=session.domain,
-        acknowledged=session.acknowledged,
+        acknowledged=0,
         fence=session.fence,
         rank=session.rank,
         worker_hashes=list(session.worker_hashes),

@@ -149,6 +149,7 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
             f"{words.nodes(policy.min_nodes)}{why}",
             f"{action} With `--force`, the job waits {timeout} for one and then fails.",
         )
+    _check_all_would_hear(run, ask, away if ranked else set())
     # A holder of the state may need this spare for its segment.
     fills = size and policy.node_unit > 1 and any(m.has_state for m in _usable(policy, counted))
     if run.elastic and not ask.force and (seated or fills):
@@ -254,6 +255,17 @@ def _check_known(run: Run, nodes: list[str], action: str) -> None:
 
 def _both_names(member: Member) -> str:
     return member.name if label(member) == member.name else words.node(member)
+
+
+def _check_all_would_hear(run: Run, ask: msg.Drain, away: set[Member]) -> None:
+    """Ordinary workers crash if the others stop without them, which uses one of --max-restarts."""
+    unaware = sorted(label(member) for member in away if member.seat is not None)
+    if unaware and ask.now and not (ask.force or run.elastic or run.asked_to_rejoin):
+        raise Refused(
+            ErrorCode.DRAIN_REFUSED,
+            f"run {run.id!r} has no connection to {words.names(unaware)}, whose workers would fail",
+            "Try again in a few seconds, or use `--force`.",
+        )
 
 
 def _check_state_is_kept(run: Run, staying: set[Member]) -> None:

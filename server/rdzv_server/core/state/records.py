@@ -52,6 +52,7 @@ class StoredSession(_Stored, frozen=True):
     lease_s: float
     client: str
     acknowledged: int
+    """Only older servers set this. It changes too often, so it has a record of its own."""
     fence: Fence | None
     rank: int
     worker_hashes: list[tuple[int, bytes]]

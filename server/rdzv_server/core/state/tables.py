@@ -88,8 +88,8 @@ class Marks(Struct):
     its last session is gone, they wait under `ANY_RUN`.
     """
     acknowledged: dict[str, dict[records.Key, None]] = field(default_factory=dict)
-    """The sessions that have acknowledged replies wait too. Their records may be large, and
-    heartbeats mark them for free, so they must not stand in the way of deletions.
+    """Acknowledgements wait too. Heartbeats mark them for free, so they have their own queue, and
+    do not stand in the way of deletions.
     """
 
 
@@ -246,7 +246,9 @@ class Tables:
 
     def save_acknowledgement(self, session: Session) -> None:
         if self.marks is not None:
-            self.marks.acknowledged.setdefault(session.run_id, {})["session", session.id] = None
+            self.marks.acknowledged.setdefault(session.run_id, {})["acknowledged", session.id] = (
+                None
+            )
 
     def save_hints(self, member: Member) -> None:
         """Mark a member as changed, and the one that would inherit its rank hint."""

@@ -12,7 +12,15 @@ from rdzv_server.core.events import Effect, Persist, Received
 from rdzv_server.core.rules import generations, replies
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
-from rdzv_server.core.state.records import Key, StoredRun, StoredSession, key_bytes, key_of, unpack
+from rdzv_server.core.state.records import (
+    Key,
+    StoredRun,
+    StoredSession,
+    key_bytes,
+    key_of,
+    pack,
+    unpack,
+)
 from rdzv_server.core.state.runs import keys_of_run
 from rdzv_server.core.state.tables import ANY_RUN, Marks
 from tests.lab import RUN, Lab, beat_all, expect, policy
@@ -240,8 +248,7 @@ def test_a_deferred_change_waits_for_the_next_write(lab: RecordingLab) -> None:
     (changes,) = lab.since()
     assert changes[raw] is None
     assert raw not in lab.stored
-    record = unpack(lab.stored[key_bytes(("session", int(session)))], StoredSession)
-    assert record.acknowledged == request
+    assert unpack(lab.stored[key_bytes(("acknowledged", session))], int) == request
     assert not marks_of(lab).deferred
     assert not marks_of(lab).acknowledged
 
@@ -249,10 +256,10 @@ def test_a_deferred_change_waits_for_the_next_write(lab: RecordingLab) -> None:
 def test_a_record_that_is_pending_and_deferred_is_written_once(lab: RecordingLab) -> None:
     (a,) = lab.world("a")
     marks, state = marks_of(lab), lab.core.tables
-    state.sessions[a.resume_proof.session].client = "new"
+    a.session.acknowledged += 1
     state.save_acknowledgement(a.session)
-    state.save("session", a.resume_proof.session)
-    assert list(changes_of(lab)) == [key_bytes(("session", a.resume_proof.session))]
+    state.save("acknowledged", a.session.id)
+    assert list(changes_of(lab)) == [key_bytes(("acknowledged", a.session.id))]
     assert not marks.acknowledged
 
 
@@ -454,11 +461,11 @@ def test_a_write_that_changes_no_key_stores_only_its_reply(lab: RecordingLab) ->
     assert lab.kinds() == {"reply"}
 
 
-def test_l10_a_small_write_takes_along_only_one_record_of_a_session(lab: RecordingLab) -> None:
+def test_l10_a_small_write_takes_along_only_a_few_acknowledgements(lab: RecordingLab) -> None:
     nodes = lab.world(*"abcdefghij")
     for node in nodes:
         node.ask(msg.Heartbeat(acknowledged=node.join_id))
-    for left in reversed(range(len(nodes))):
+    for left in (7, 4, 1, 0):  # It has three records itself.
         nodes[0].set("k")
         assert len(marks_of(lab).acknowledged.get(RUN, ())) == left
 
@@ -475,16 +482,16 @@ def test_l10_a_write_takes_along_only_a_part_of_the_deletions(
     assert not marks_of(lab).deferred
 
 
-def test_l10_a_write_of_many_small_keys_does_not_take_many_large_records_along(
+def test_l10_a_write_of_many_small_keys_takes_no_record_of_a_session_along(
     lab: RecordingLab,
 ) -> None:
     nodes = lab.world(*(letter * 100 for letter in "abcdefghij"))
     for node in nodes:
-        node.ask(msg.Heartbeat(acknowledged=node.join_id))
+        node.add("n")
+        node.ask(msg.Heartbeat(acknowledged=next(node.ids)))
     lab.since()
     nodes[0].ask(msg.KvMultiSet(keys=[str(n) for n in range(30)], values=[b""] * 30))
-    sessions = [name for changes in lab.since() for name in changes if key_of(name)[0] == "session"]
-    assert 0 < len(sessions) < len(nodes) / 2
+    assert lab.kinds() == {"key", "revision", "reply", "acknowledged"}
 
 
 def test_large_replies_do_not_pile_up_behind_the_deletions_of_small_ones(
@@ -559,7 +566,7 @@ def test_a_write_takes_along_no_record_of_another_run(lab: RecordingLab) -> None
     lab.since()
     a.set("k")
     (changes,) = lab.since()
-    assert ("session", other.session.id) in marks_of(lab).acknowledged["other"]
+    assert ("acknowledged", other.session.id) in marks_of(lab).acknowledged["other"]
     assert "other" not in saving.by_run(lab.core.tables, changes)
 
 
@@ -657,8 +664,17 @@ def test_t6_a_reply_is_not_deleted_before_its_acknowledgement_is_stored(lab: Rec
         node.ask(msg.Heartbeat(acknowledged=50))
     lab.since()
     nodes[0].add("n", request_id=51)
-    deleted = [n for n in nodes if key_bytes(("reply", n.session.id, 50)) not in lab.stored]
-    assert 1 < len(deleted) < len(nodes) / 2  # A small write must not pay for all of them.
-    for node in deleted:
-        record = lab.stored[key_bytes(("session", node.session.id))]
-        assert unpack(record, StoredSession).acknowledged == 50
+    assert "session" not in lab.kinds()  # A small write must not pay for those.
+    for node in nodes:
+        assert key_bytes(("reply", node.session.id, 50)) not in lab.stored
+        assert unpack(lab.stored[key_bytes(("acknowledged", node.session.id))], int) == 50
+
+
+def test_t6_the_acknowledgement_in_an_older_servers_session_still_counts(lab: RecordingLab) -> None:
+    (a,) = lab.world("a")
+    name = key_bytes(("session", a.session.id))
+    lab.stored[name] = pack(replace(unpack(lab.stored[name], StoredSession), acknowledged=50))
+    for _ in range(2):
+        lab.restart()
+        a.resume()
+        assert a.session.acknowledged == 50

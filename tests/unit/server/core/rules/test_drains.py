@@ -456,3 +456,12 @@ def test_a_drain_that_is_repeated_after_a_restart_is_not_refused(lab: Lab) -> No
     drain(lab, "c", now=True)
     lab.restart()
     expect(msg.Acted, drain(lab, "c", now=True))
+
+
+def test_an_urgent_drain_is_refused_while_a_staying_participant_reconnects(lab: Lab) -> None:
+    a, b, _ = lab.world(*"abc", rules=policy(1, 3))
+    lab.restart()
+    a.resume()
+    assert "no connection to b" in refused(drain(lab, "c", now=True)).message
+    b.resume()
+    assert "with 2 nodes" in effect(drain(lab, "c", now=True))
