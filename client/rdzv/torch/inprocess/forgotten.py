@@ -1,21 +1,24 @@
 """Finds objects that the script should have passed to `elastic`, or created inside its loop."""
 
+import contextlib
 import gc
 import logging
 import sys
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from torch.amp import GradScaler
 from torch.distributed.device_mesh import DeviceMesh
+from torch.nn import Module
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DistributedSampler
 
 from rdzv.torch.inprocess.laps import leaves
 from rdzv.torch.inprocess.packing import pack
-from rdzv.torch.inprocess.parts import Parts, instances
+from rdzv.torch.inprocess.parts import Parts, instances, storages
+from rdzv.torch.inprocess.wrapping import AROUND_LOAD, watching
 
 log = logging.getLogger("rdzv")
 
@@ -120,7 +123,7 @@ class StrayOptimizers:
 
 
 def load_in_place(load: Callable[[], object], parts: Parts) -> None:
-    """Call `load`, and warn if the script lets go of a dict or an optimizer without filling it."""
+    """Call `load`, and warn if it fills or replaces something that a newcomer would not get."""
 
     def look(one: object) -> tuple[int, list[int]]:
         content = one.state if isinstance(one, Optimizer) else one
@@ -128,7 +131,14 @@ def load_in_place(load: Callable[[], object], parts: Parts) -> None:
 
     watched = [*parts.given_dicts, *parts.optimizers]
     before = list(map(look, watched))
-    load()
+    loaded: list[ref[Module]] = []
+
+    def note(module: Module) -> contextlib.AbstractContextManager[None]:
+        loaded.append(ref(module))
+        return contextlib.nullcontext()
+
+    with watching(AROUND_LOAD, note):
+        load()
     after = list(map(look, watched))
     for one, old, new in zip(watched, before, after, strict=True):
         if new[0] < old[0] and new[1] == old[1]:
@@ -137,3 +147,25 @@ def load_in_place(load: Callable[[], object], parts: Parts) -> None:
                 "one. Fill the objects in place, with update() or load_state_dict()",
                 type(one).__name__,
             )
+    if _left_out(loaded, parts):
+        gc.collect()  # `load` may have needed it only to copy from it.
+        for name in _left_out(loaded, parts):
+            log.warning(
+                "rdzv: `load` has filled a %s that is not part of the state. `load` is not called "
+                "while a rank has the state, so a newcomer or a rebuilt model would keep random "
+                "weights there. If the loop uses it, pass it too, or load it where you build it",
+                name,
+            )
+
+
+def _left_out(loaded: list[ref[Module]], parts: Parts) -> set[str]:
+    """Name the modules that still exist, and have no weight in the state."""
+    modules = [one for one in (weak() for weak in loaded) if one is not None]
+    passed = set(parts.weights())
+    others = [one for one in modules if passed.isdisjoint(one.parameters())]
+    if not others:
+        return set()
+    _, weights, rest, _ = parts.capture()  # Another object, such as an average, may hold it.
+    carried = storages(tensor for packed in (*weights, *rest) for tensor in packed.tensors)
+    places = ((one, storages(one.parameters())) for one in others)
+    return {type(one).__name__ for one, own in places if own and own.isdisjoint(carried)}

@@ -22,7 +22,7 @@ BUILT = 0
 OUTDATED = -1
 """The job has gone on since, so its checkpoint may be newer."""
 TORN = -2
-"""A step or a load was interrupted."""
+"""A step or a load was interrupted, or the objects are used ones that `load` cannot renew."""
 
 EXCHANGE_FORMAT = 6
 """Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
@@ -118,6 +118,10 @@ class TrainingState:
         self._rebuilt = False
         self._as_built = True
         """No step and no other rank's state has come since the script built or loaded its own."""
+        self._is_used = False
+        """`load` or another rank has filled the objects. Scripts write `load` for new ones: it may
+        fast-forward a scheduler, or set only the weights if there is no checkpoint.
+        """
 
     def put_aside(self, steps: int | None) -> None:
         """Keep the state of a world that has ended with this progress, or in a torn step."""
@@ -135,6 +139,8 @@ class TrainingState:
         """Fill `parts`, and return where the state came from. `rebuilt` objects are new ones."""
         check_format(self._courier.gather((EXCHANGE_FORMAT, self.version)))
         self._rebuilt = rebuilt
+        if self._is_used and not rebuilt and self.version <= BUILT:
+            self.version = TORN
         if self._capture is None:
             self._capture = parts.capture()
         offers = self._gather(self._capture.shard, parts)
@@ -147,9 +153,10 @@ class TrainingState:
                 "model. Call dist.barrier() between the backward pass and optimizer.step()"
             )
         if not live and load is not None:
-            # Without a checkpoint, `load` does nothing. It then cannot mend torn objects.
+            if offers[0].version == TORN and not rebuilt:  # A script may load only on rank 0.
+                raise StateLostError
             after = TORN if self.version == TORN and not rebuilt else BUILT
-            self.version, self._capture = TORN, None
+            self.version, self._capture, self._is_used = TORN, None, True
             load_in_place(load, parts)
             parts.note_load()
             self._origin, self._as_built = self._own, True
@@ -161,7 +168,7 @@ class TrainingState:
         received = self._hand_over(parts, offers, handover, rebuilt)
         # A version must never name two different states.
         self.version = newest if live and handover.version == newest else max(newest, BUILT) + 1
-        self._parts = parts
+        self._parts, self._is_used = parts, True
         holders = [one.needs for one in offers].count(shard := parts.shard)
         self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
         return ("peer" if received else "memory") if live else "checkpoint"

@@ -12,8 +12,8 @@ from rdzv.torch.inprocess.parts import (
     Parts,
     first_values,
     is_readable,
-    plain_part,
     set_modes,
+    storages,
 )
 
 SAMPLE_VALUES = 256
@@ -177,8 +177,8 @@ def has_torn(error: BaseException, weights: Iterable[torch.Tensor]) -> bool:
 
     A part of that weight may then hold a sum, and nobody has kept the old values.
     """
-    reduced = _storages(_reduced_in_place(error))
-    return bool(reduced) and not reduced.isdisjoint(_storages(weights))
+    reduced = storages(_reduced_in_place(error))
+    return bool(reduced) and not reduced.isdisjoint(storages(weights))
 
 
 def _reduced_in_place(error: BaseException | None) -> Iterator[object]:
@@ -188,8 +188,3 @@ def _reduced_in_place(error: BaseException | None) -> Iterator[object]:
             if code.co_filename.endswith("/distributed_c10d.py") and code.co_name in _REDUCTIONS:
                 yield from frame.f_locals.get("tensors", [frame.f_locals.get("tensor")])
         error = error.__context__
-
-
-def _storages(tensors: Iterable[object]) -> set[int]:
-    plain = (one for one in map(plain_part, tensors) if one is not None)
-    return {one.untyped_storage().data_ptr() for one in plain} - {0}

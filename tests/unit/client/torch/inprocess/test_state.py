@@ -71,3 +71,30 @@ def test_a_rank_warns_if_it_gives_up_a_later_checkpoint(
     courier.receive.side_effect = [sent.weights, [*sent.rest, origin]]
     state.TrainingState(courier).restore(loaded(own_steps), None, rebuilt=False)
     assert log.warning.called is warns
+
+
+@pytest.mark.parametrize("rebuilt", [False, True])
+@pytest.mark.parametrize("before", ["stood by", "loaded", "trained"])
+def test_s39_used_objects_are_not_the_source_of_a_checkpoint(
+    monkeypatch: pytest.MonkeyPatch, before: str, rebuilt: bool
+) -> None:
+    monkeypatch.setattr(state, "dist", Mock(get_rank=lambda: 0, get_world_size=lambda: 1))
+    courier, load, parts = Mock(), Mock(), Parts(({"step": 0},))
+    own = state.TrainingState(courier)
+    courier.gather.side_effect = lambda row: [list(row)]
+    if before == "trained":
+        own.restore(parts, load, rebuilt=rebuilt)
+        own.put_aside(5)
+    if before == "loaded":
+        load.side_effect = lambda: courier.gather.configure_mock(side_effect=ConnectionError)
+        with pytest.raises(ConnectionError):
+            own.restore(parts, load, rebuilt=rebuilt)
+        courier.gather.side_effect, load.side_effect = lambda row: [list(row)], None
+    else:
+        own.version = OUTDATED
+    if rebuilt or before == "stood by":
+        assert own.restore(parts, load, rebuilt=rebuilt) == "checkpoint"
+    else:
+        with pytest.raises(state.StateLostError):
+            own.restore(parts, load, rebuilt=rebuilt)
+        load.assert_called_once()
