@@ -23,7 +23,7 @@ def new_process_escapes_the_drain(patch: Patch) -> None:
     patch(roster, "enter", entering)
 
 
-@mutant("S36", Mode.OPERATED, seed=7)
+@mutant("S36", Mode.OPERATED, seed=45)
 def drain_is_not_pushed(patch: Patch) -> None:
     """The participants never hear that a node must leave."""
     patch(drains, "push_view", lambda tables, run: None)

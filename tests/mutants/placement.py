@@ -12,7 +12,7 @@ def segment_spans_domains(patch: Patch) -> None:
     patch(quorum, "choose", lambda nodes, size, unit, last: choose(nodes, size, 1, last))
 
 
-@mutant("S35", Mode.OPERATED, seed=1)
+@mutant("S35", Mode.OPERATED, seed=4)
 def newcomer_splits_a_domain(patch: Patch) -> None:
     """After the first world, newcomers take any free rank."""
     patch(quorum, "_order_domains", lambda chosen, last: [list(chosen)])
