@@ -151,21 +151,25 @@ def load_in_place(load: Callable[[], object], parts: Parts) -> None:
         gc.collect()  # `load` may have needed it only to copy from it.
         for name in _left_out(loaded, parts):
             log.warning(
-                "rdzv: `load` has filled a %s that is not part of the state. `load` is not called "
-                "while a rank has the state, so a newcomer or a rebuilt model would keep random "
-                "weights there. If the loop uses it, pass it too, or load it where you build it",
+                "rdzv: `load` has filled a %s whose weights are not all in the state. `load` is "
+                "not called while a rank has the state, so a newcomer or a rebuilt model would "
+                "keep random ones. If the loop uses it, pass it too, or load it where you build it",
                 name,
             )
 
 
 def _left_out(loaded: list[ref[Module]], parts: Parts) -> set[str]:
-    """Name the modules that still exist, and have no weight in the state."""
-    modules = [one for one in (weak() for weak in loaded) if one is not None]
-    passed = set(parts.weights())
-    others = [one for one in modules if passed.isdisjoint(one.parameters())]
-    if not others:
-        return set()
-    _, weights, rest, _ = parts.capture()  # Another object, such as an average, may hold it.
-    carried = storages(tensor for packed in (*weights, *rest) for tensor in packed.tensors)
-    places = ((one, storages(one.parameters())) for one in others)
-    return {type(one).__name__ for one, own in places if own and own.isdisjoint(carried)}
+    """Name the modules that still exist, and have weights outside the state."""
+    held = (one for holder in parts.given for one in getattr(holder, "__dict__", {}).values())
+    inside = [*parts.modules, *(one for one in held if isinstance(one, Module))]
+    carried = storages(parts.weights()).union(*map(_memory, inside))
+    modules = (one for one in (weak() for weak in loaded) if one is not None)
+    if others := [one for one in modules if not _memory(one) <= carried]:
+        _, weights, rest, _ = parts.capture()  # Any object's state dict may hold them.
+        carried |= storages(tensor for packed in (*weights, *rest) for tensor in packed.tensors)
+    return {type(one).__name__ for one in others if not _memory(one) <= carried}
+
+
+def _memory(module: Module) -> set[int]:
+    """A subclass may give `parameters` another meaning."""
+    return storages(one for inner in module.modules() for one in inner._parameters.values())

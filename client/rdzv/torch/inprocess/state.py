@@ -6,9 +6,12 @@ wins, and its holders send it to the ranks that need it.
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from copy import deepcopy
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
+from torch.optim.lr_scheduler import LRScheduler
 
 from rdzv.torch.inprocess.forgotten import load_in_place
 from rdzv.torch.inprocess.origin import Origin, check_origin, own_origin
@@ -22,7 +25,7 @@ BUILT = 0
 OUTDATED = -1
 """The job has gone on since, so its checkpoint may be newer."""
 TORN = -2
-"""A step or a load was interrupted, or the objects are used ones that `load` cannot renew."""
+"""A step or a load was interrupted."""
 
 EXCHANGE_FORMAT = 6
 """Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
@@ -104,6 +107,25 @@ def check_format(rows: Sequence[Sequence[int]]) -> None:
         )
 
 
+class FirstSchedules:
+    """A load is repeated if the world ends meanwhile. It must not advance a scheduler twice."""
+
+    def __init__(self) -> None:
+        self._built: WeakKeyDictionary[LRScheduler, tuple[Any, Any]] = WeakKeyDictionary()
+
+    def rewind(self, parts: Parts) -> None:
+        """Give the schedulers and their rates the values that they had at the first call."""
+        for one in (one for one in parts.given if isinstance(one, LRScheduler)):
+            groups = one.optimizer.param_groups
+            if one not in self._built:
+                self._built[one] = deepcopy((one.state_dict(), [group["lr"] for group in groups]))
+                continue
+            state, rates = deepcopy(self._built[one])
+            one.load_state_dict(state)
+            for group, rate in zip(groups, rates, strict=False):
+                group["lr"] = rate
+
+
 class TrainingState:
     """This rank's state between two worlds."""
 
@@ -118,10 +140,9 @@ class TrainingState:
         self._rebuilt = False
         self._as_built = True
         """No step and no other rank's state has come since the script built or loaded its own."""
-        self._is_used = False
-        """`load` or another rank has filled the objects. Scripts write `load` for new ones: it may
-        fast-forward a scheduler, or set only the weights if there is no checkpoint.
-        """
+        self._has_begun = False
+        """The objects have been in a world. Without a checkpoint, `load` may reset only a part."""
+        self._schedules = FirstSchedules()
 
     def put_aside(self, steps: int | None) -> None:
         """Keep the state of a world that has ended with this progress, or in a torn step."""
@@ -139,8 +160,8 @@ class TrainingState:
         """Fill `parts`, and return where the state came from. `rebuilt` objects are new ones."""
         check_format(self._courier.gather((EXCHANGE_FORMAT, self.version)))
         self._rebuilt = rebuilt
-        if self._is_used and not rebuilt and self.version <= BUILT:
-            self.version = TORN
+        if self.version == OUTDATED and load is not None and not self._has_begun:
+            self.version = BUILT  # A spare's objects are as good as new.
         if self._capture is None:
             self._capture = parts.capture()
         offers = self._gather(self._capture.shard, parts)
@@ -153,10 +174,13 @@ class TrainingState:
                 "model. Call dist.barrier() between the backward pass and optimizer.step()"
             )
         if not live and load is not None:
-            if offers[0].version == TORN and not rebuilt:  # A script may load only on rank 0.
+            if not rebuilt and any(one.version == OUTDATED for one in offers):
                 raise StateLostError
+            # Without a checkpoint, `load` may do nothing. It then cannot mend torn objects.
             after = TORN if self.version == TORN and not rebuilt else BUILT
-            self.version, self._capture, self._is_used = TORN, None, True
+            self.version, self._capture = TORN, None
+            if not self._has_begun:
+                self._schedules.rewind(parts)
             load_in_place(load, parts)
             parts.note_load()
             self._origin, self._as_built = self._own, True
@@ -168,7 +192,7 @@ class TrainingState:
         received = self._hand_over(parts, offers, handover, rebuilt)
         # A version must never name two different states.
         self.version = newest if live and handover.version == newest else max(newest, BUILT) + 1
-        self._parts, self._is_used = parts, True
+        self._parts, self._has_begun = parts, True
         holders = [one.needs for one in offers].count(shard := parts.shard)
         self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
         return ("peer" if received else "memory") if live else "checkpoint"

@@ -115,22 +115,20 @@ def test_a_load_that_replaces_its_objects_gets_a_warning(warnings: list[str], ho
     assert warnings == (["dict", "SGD"] if how == "rebinds" else [])
 
 
-@pytest.mark.parametrize(
-    "which", ["a teacher", "a passed one", "a wrapper", "an average", "a copy"]
-)
+@pytest.mark.parametrize("which", ["teacher", "both", "passed", "wrapper", "average", "copy"])
 @pytest.mark.usefixtures("watched_models")
 def test_a_load_that_fills_a_module_outside_the_state_gets_a_warning(
     warnings: list[str], which: str
 ) -> None:
     model, other = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
+    kept = {"both": torch.nn.Sequential(model, other), "wrapper": torch.nn.Sequential(model)}
     holder = SimpleNamespace(state_dict=other.state_dict, load_state_dict=other.load_state_dict)
-    more = {"a passed one": [other], "an average": [holder]}.get(which, [])
+    more = {"passed": [other], "average": [holder]}.get(which, [])
 
     def load() -> None:
-        made = {"a wrapper": torch.nn.Sequential(model), "a copy": torch.nn.Linear(1, 1)}
-        module = made.get(which, other)
+        module = torch.nn.Linear(1, 1) if which == "copy" else kept.get(which, other)
         vars(module)["cycle"] = module
         module.load_state_dict(module.state_dict())
 
     forgotten.load_in_place(load, Parts((model, torch.optim.SGD(model.parameters()), *more)))
-    assert warnings == (["Linear"] if which == "a teacher" else [])
+    assert warnings == {"teacher": ["Linear"], "both": ["Sequential"]}.get(which, [])

@@ -73,28 +73,47 @@ def test_a_rank_warns_if_it_gives_up_a_later_checkpoint(
     assert log.warning.called is warns
 
 
-@pytest.mark.parametrize("rebuilt", [False, True])
-@pytest.mark.parametrize("before", ["stood by", "loaded", "trained"])
-def test_s39_used_objects_are_not_the_source_of_a_checkpoint(
-    monkeypatch: pytest.MonkeyPatch, before: str, rebuilt: bool
-) -> None:
+@pytest.fixture
+def courier(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """It serves a world of one rank."""
     monkeypatch.setattr(state, "dist", Mock(get_rank=lambda: 0, get_world_size=lambda: 1))
-    courier, load, parts = Mock(), Mock(), Parts(({"step": 0},))
-    own = state.TrainingState(courier)
-    courier.gather.side_effect = lambda row: [list(row)]
-    if before == "trained":
+    return Mock(gather=lambda row: [list(row)])
+
+
+@pytest.mark.parametrize("rebuilt", [False, True])
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_s39_outdated_objects_are_not_the_source_of_a_checkpoint(
+    courier: Mock, has_trained: bool, rebuilt: bool
+) -> None:
+    own, load, parts = state.TrainingState(courier), Mock(), Parts(({"step": 0},))
+    if has_trained:
         own.restore(parts, load, rebuilt=rebuilt)
         own.put_aside(5)
-    if before == "loaded":
-        load.side_effect = lambda: courier.gather.configure_mock(side_effect=ConnectionError)
-        with pytest.raises(ConnectionError):
-            own.restore(parts, load, rebuilt=rebuilt)
-        courier.gather.side_effect, load.side_effect = lambda row: [list(row)], None
-    else:
-        own.version = OUTDATED
-    if rebuilt or before == "stood by":
+    own.version = OUTDATED
+    if rebuilt or not has_trained:
         assert own.restore(parts, load, rebuilt=rebuilt) == "checkpoint"
     else:
         with pytest.raises(state.StateLostError):
             own.restore(parts, load, rebuilt=rebuilt)
         load.assert_called_once()
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
+@pytest.mark.parametrize("rebuilt", [False, True])
+def test_a_repeated_load_does_not_advance_a_scheduler_twice(courier: Mock, rebuilt: bool) -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
+    own, gather = state.TrainingState(courier), courier.gather
+
+    def load_until_the_world_ends() -> None:
+        scheduler.step()
+        courier.gather = Mock(side_effect=ConnectionError)
+
+    with pytest.raises(ConnectionError):
+        own.restore(
+            Parts((model, optimizer, scheduler)), load_until_the_world_ends, rebuilt=rebuilt
+        )
+    courier.gather = gather
+    own.restore(Parts((model, optimizer, scheduler)), scheduler.step, rebuilt=rebuilt)
+    assert (scheduler.last_epoch, optimizer.param_groups[0]["lr"]) == (1, 0.5)
