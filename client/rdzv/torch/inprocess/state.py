@@ -5,7 +5,7 @@ wins, and its holders send it to the ranks that need it.
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -17,6 +17,7 @@ from rdzv.torch.inprocess.forgotten import load_in_place
 from rdzv.torch.inprocess.origin import Origin, check_origin, own_origin
 from rdzv.torch.inprocess.packing import Courier, Packed, pack, unpack
 from rdzv.torch.inprocess.parts import Capture, Parts
+from rdzv.torch.inprocess.state_dicts import load_object, read_state
 
 log = logging.getLogger("rdzv")
 
@@ -111,17 +112,19 @@ class FirstSchedules:
     """A load is repeated if the world ends meanwhile. It must not advance a scheduler twice."""
 
     def __init__(self) -> None:
-        self._built: WeakKeyDictionary[LRScheduler, tuple[Any, Any]] = WeakKeyDictionary()
+        self._built: WeakKeyDictionary[LRScheduler, tuple[Packed, Any]] = WeakKeyDictionary()
 
     def rewind(self, parts: Parts) -> None:
         """Give the schedulers and their rates the values that they had at the first call."""
-        for one in (one for one in parts.given if isinstance(one, LRScheduler)):
-            groups = one.optimizer.param_groups
+        groups = [group for one in parts.optimizers for group in one.param_groups if "lr" in group]
+        for one in parts.given:
+            if not (isinstance(one, LRScheduler) and isinstance(one, Hashable)):
+                continue
             if one not in self._built:
-                self._built[one] = deepcopy((one.state_dict(), [group["lr"] for group in groups]))
+                self._built[one] = deepcopy((read_state(one), [group["lr"] for group in groups]))
                 continue
             state, rates = deepcopy(self._built[one])
-            one.load_state_dict(state)
+            load_object(one, state, parts.given_dicts)
             for group, rate in zip(groups, rates, strict=False):
                 group["lr"] = rate
 

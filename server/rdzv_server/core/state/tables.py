@@ -246,9 +246,8 @@ class Tables:
 
     def save_acknowledgement(self, session: Session) -> None:
         if self.marks is not None:
-            self.marks.acknowledged.setdefault(session.run_id, {})["acknowledged", session.id] = (
-                None
-            )
+            queue = self.marks.acknowledged.setdefault(session.run_id, {})
+            queue["acknowledged", session.id] = None
 
     def save_hints(self, member: Member) -> None:
         """Mark a member as changed, and the one that would inherit its rank hint."""
