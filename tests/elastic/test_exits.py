@@ -95,7 +95,7 @@ def test_ctrl_c_before_torchruns_first_look_at_its_workers_lets_them_save(cluste
     job = Job(cluster, "1", flags=["--monitor-interval=600"])
     node = job.add("cleanup:leaves_on_ctrl_c", environment={"LEAVES": "1"})
     node.wait_for("step", timeout_s=2 * TIMEOUT_S)
-    node.signal(signal.SIGINT)
+    node.wake_with(signal.SIGINT)
     node.wait(2 * TIMEOUT_S)
     assert node.events("saved"), node.log
 

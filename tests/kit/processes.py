@@ -4,6 +4,7 @@ Every process of a test has a marker in its environment, so even orphans can be 
 """
 
 import contextlib
+import ctypes
 import json
 import os
 import signal
@@ -171,6 +172,14 @@ class Process:
     def signal(self, number: int) -> None:
         if self.code is None:
             kill(self.pid, number)
+
+    def wake_with(self, number: int) -> None:
+        """Signal the main thread itself.
+
+        A thread that starts just then can take a signal to the process. Python would run the
+        handler only after the main thread's sleep.
+        """
+        assert ctypes.CDLL(None).tgkill(self.pid, self.pid, number) == 0, self.describe("runs")
 
     def kill(self) -> None:
         self.signal(signal.SIGKILL)
