@@ -147,7 +147,7 @@ def load_in_place(load: Callable[[], object], parts: Parts) -> None:
                 "one. Fill the objects in place, with update() or load_state_dict()",
                 type(one).__name__,
             )
-    if _left_out(loaded, parts):
+    if loaded and _left_out(loaded, parts):
         gc.collect()  # `load` may have needed it only to copy from it.
         for name in _left_out(loaded, parts):
             log.warning(

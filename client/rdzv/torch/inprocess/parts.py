@@ -116,7 +116,7 @@ class Parts:
         self.given_dicts = dicts
         self._as_built: dict[int, bytes] = {}
         """The state of each object in its first world, until another is loaded into it."""
-        self._dicts, self._settings = Dicts(dicts), _Settings(self._groups)
+        self._dicts, self._settings = Dicts(dicts), _Settings(self.param_groups)
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
         _reshard(inner)
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
@@ -156,11 +156,11 @@ class Parts:
         groups = (group for one in optimizers for group in vars(one).get("param_groups", ()))
         return self._dicts.refers_to(one for group in groups for one in group["params"])
 
-    def _groups(self) -> list[dict[str, Any]]:
+    def param_groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
     def _optimized(self) -> list[torch.Tensor]:
-        return [parameter for group in self._groups() for parameter in group["params"]]
+        return [parameter for group in self.param_groups() for parameter in group["params"]]
 
     def weights(self) -> list[torch.Tensor]:
         return [*self.parameters, *self._loose()]
@@ -173,7 +173,7 @@ class Parts:
     def _places(self) -> list[list[int | None]]:
         """Say which parameter of the modules each number in an optimizer's state dict means."""
         places: dict[torch.Tensor, int] = {one: at for at, one in enumerate(self.parameters)}
-        return [[places.get(one) for one in group["params"]] for group in self._groups()]
+        return [[places.get(one) for one in group["params"]] for group in self.param_groups()]
 
     @property
     def wraps_step(self) -> bool:
@@ -304,7 +304,7 @@ class Parts:
                 "or has them in another order, so its state would reach the wrong ones. Build the "
                 "same groups in every process. If they come from a set, sort it by name"
             )
-        for group, wanted in pairs(self._groups(), places):
+        for group, wanted in pairs(self.param_groups(), places):
             group["params"][:] = [self.parameters[at] for at in wanted]
 
     def load_rest(self, values: list[Packed], *, as_built: bool = False) -> None:

@@ -116,7 +116,7 @@ class FirstSchedules:
 
     def rewind(self, parts: Parts) -> None:
         """Give the schedulers and their rates the values that they had at the first call."""
-        groups = [group for one in parts.optimizers for group in one.param_groups if "lr" in group]
+        groups = [group for group in parts.param_groups() if "lr" in group]
         for one in parts.given:
             if not (isinstance(one, LRScheduler) and isinstance(one, Hashable)):
                 continue

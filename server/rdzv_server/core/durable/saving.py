@@ -64,18 +64,17 @@ class Saves:
             for key in _take(marks.acknowledged, writers, earned):
                 self._add(tables, key, changes)
             count = earned + DEFERRED_PER_STEP
-            count -= self._delete(tables, list(_take(marks.deferred, writers, count)), changes)
+            count -= self._delete(tables, _take(marks.deferred, writers, count), changes)
             count = max(count if self._sweeps(tables.t) else 0, earned)
-            self._delete(tables, list(_take(marks.deferred, [ANY_RUN], count)), changes)
+            self._delete(tables, _take(marks.deferred, [ANY_RUN], count), changes)
         marks.pending.clear()
         return changes
 
     def _delete(self, tables: Tables, keys: list[Key], changes: dict[bytes, bytes | None]) -> int:
         """Delete replies and return their number. Then only the acknowledgement stops a replay."""
-        for key in keys:
-            if record_of(tables, key) is None:  # Otherwise its id is in use again.
-                self._add(tables, key, changes)
-                self._add(tables, ("acknowledged", key[1]), changes)
+        gone = [key for key in keys if record_of(tables, key) is None]  # An id may be in use again.
+        for key in (*gone, *dict.fromkeys(("acknowledged", key[1]) for key in gone)):
+            self._add(tables, key, changes)
         return len(keys)
 
     def _sweeps(self, t: float) -> bool:
@@ -110,16 +109,17 @@ class Saves:
         changes[records.key_bytes(key)] = record
 
 
-def _take(queues: dict[str, dict[Key, None]], runs: Iterable[str], count: int) -> Iterator[Key]:
+def _take(queues: dict[str, dict[Key, None]], runs: Iterable[str], count: int) -> list[Key]:
     """Remove the oldest marks of these runs, and `count` at most."""
+    taken: list[Key] = []
     for run_id in runs:
         queue = queues.get(run_id, {})
-        for key in list(islice(queue, count)):
+        for key in list(islice(queue, count - len(taken))):
             del queue[key]
             if not queue:
                 del queues[run_id]
-            count -= 1
-            yield key
+            taken.append(key)
+    return taken
 
 
 def _run_of(tables: Tables, key: Key) -> str:
