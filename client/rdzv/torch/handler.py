@@ -539,6 +539,8 @@ class RdzvHandler(RendezvousHandler):
             is_elastic = self._supervisor is not None and self._supervisor.had_workers
             who = f"local rank {failure.local_rank}" if is_elastic else f"rank {rank}"
             return "failed", f"worker {who}", failure.exitcode
+        if isinstance(error, api.RendezvousError) and self._was_in_world:
+            return "drained", "its workers had not finished, and could not start again", None
         if isinstance(error, DRAINED):
             return "drained", type(error).__name__, None
         return "failed", f"{type(error).__name__}: {error}", None

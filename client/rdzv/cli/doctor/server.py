@@ -85,7 +85,11 @@ def _check_tls(sock: socket.socket, to: Endpoint, target: Target) -> Finding:
         with tls.ClientTls(target.credentials).handshake(sock, to.host) as encrypted:
             until = str((encrypted.getpeercert() or {})["notAfter"])
     except TimeoutError:
-        return Finding("TLS", "failed", "the handshake got no answer", "Check the port.")
+        fix = (
+            "Check that a running rdzv-server has this port. If so, large packets may be lost: "
+            f"compare the MTUs on the way, or try `ping -M do -s 1472 {to.address or to.host}`."
+        )
+        return Finding("TLS", "failed", "the handshake got no answer", fix)
     except OSError as error:
         return Finding("TLS", "failed", transport.reason(error), tls.ACTION)
     text = f"the server's certificate is valid until {until}"

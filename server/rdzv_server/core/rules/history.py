@@ -114,8 +114,8 @@ def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
         )
         if entry.code not in _ECHOES or innocent:
             return
-        text = f"{ended.reason}; {entry.node} noticed it first{_exited(run.generation)}"
-        entry = replace(entry, reason=text, node=node)
+        echo = "" if entry.node == node else f"; {entry.node} noticed it first"
+        entry = replace(entry, reason=ended.reason + echo + _exited(run.generation), node=node)
     hung_up = session.suspect and session.seen_since_start and not session.cut_off
     silent = ended.kind == "lost" and not hung_up
     code = (Reason.NODE_SILENT if silent else _DEPARTURES[ended.kind]).code

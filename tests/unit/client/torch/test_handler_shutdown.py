@@ -109,6 +109,18 @@ def test_shutdown_reports_the_reason(
     assert server.peers[-1].gone.wait(PATIENCE_S)
 
 
+def test_shutdown_after_a_refused_restart_says_that_the_work_is_unfinished(
+    server: FakeServer, handler: "RdzvHandler"
+) -> None:
+    from torch.distributed.elastic.rendezvous import RendezvousClosedError
+
+    handler.next_rendezvous()
+    shut_down_in(handler, RendezvousClosedError("the other node has finished"))
+    (leave,) = server.all(Leave)
+    assert leave.kind == "drained"
+    assert "had not finished" in leave.detail
+
+
 def test_shutdown_reports_which_worker_failed_and_how(
     server: FakeServer, handler: "RdzvHandler"
 ) -> None:

@@ -56,3 +56,12 @@ def test_each_server_behind_a_name_is_checked(monkeypatch: pytest.MonkeyPatch) -
         (f"Server {name} at 127.0.0.1", "ok"),
         (f"Server {name} at 127.0.0.2", "failed"),
     ]
+
+
+def test_a_silent_handshake_may_be_a_matter_of_the_mtu() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        flags = f"--server 127.0.0.1:{silent.getsockname()[1]} --tls-ca system --timeout 0.2"
+        result = CliRunner().invoke(commands.command, f"{flags} doctor -o json")
+    (row,) = (row for row in json.loads(result.output)["checks"] if row["result"] == "failed")
+    assert row["check"] == "TLS"
+    assert "MTU" in row["fix"]

@@ -320,3 +320,11 @@ def test_an_entry_keeps_no_more_text_than_a_reader_gets(lab: Lab) -> None:
     entry = some(lab.core.tables.histories.current(RUN))
     assert len(entry.reason) == limits.TEXT_CHARS_MAX
     assert entry.reason.endswith("b had already finished")
+
+
+def test_a_node_does_not_notice_its_own_departure_first(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    expect(msg.Done, b.ask(msg.Finished(fence=b.live_fence())))
+    a.join().leave("failed", exit_code=7)
+    assert "exit code 7" in entries(lab)[0].reason
+    assert "noticed it first" not in entries(lab)[0].reason
