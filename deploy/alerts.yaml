@@ -127,12 +127,15 @@ groups:
           description: Check its network, its firewall, and whether it refuses the nodes' tokens.
       - alert: RdzvRefusesAll
         # Refused nodes try for 5 minutes, so there is little time.
-        expr: increase(rdzv_auth_denied_total[2m]) > 10 and rdzv_sessions == 0
+        # A load balancer's health checks fail the handshake too, but far less often.
+        expr: >-
+          rdzv_sessions == 0 and ignoring (event) (increase(rdzv_auth_denied_total[2m]) > 10
+          or increase(rdzv_refused_total{event="handshake_failed"}[2m]) > 240)
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: The server {{ $labels.instance }} has no nodes, and refuses the credentials of those that try.
-          description: Run `rdzv status` to see who. Check its --token-file and --tls-client-ca.
+          description: Its log says who. Check its --token-file, its certificate and --tls-client-ca.
       - alert: RdzvCannotLead
         expr: rdzv_cannot_lead == 1
         for: 5m
