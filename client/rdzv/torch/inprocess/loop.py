@@ -533,8 +533,8 @@ class _Trainer(Ordinary):
         if stay.retries >= (RETRIES_MAX if established else RETRIES_MAX // 2):
             raise RuntimeError(
                 f"{stay.retries} worlds in a row have failed although no node was lost. Check the "
-                "network, that all ranks call the same collectives, and that none is late by more "
-                f"than elastic(timeout=…). At last, {stay.reason}"
+                "network and its DNS, that all ranks call the same collectives, and that none is "
+                f"late by more than elastic(timeout=…). At last, {stay.reason}"
             )
         try:
             self._gate.check()

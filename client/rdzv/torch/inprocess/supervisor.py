@@ -29,6 +29,7 @@ from rdzv.torch.inprocess.patience import (
     COMPLETE_S,
     FOLLOW_S,
     LEAVING_S,
+    RETRY_DELAYS_S,
     STARTUP_S,
     STOPPING_S,
     UNEVEN,
@@ -480,10 +481,17 @@ class Supervisor:
                 if self._new and self._newcomers and self._retries and any(s.late for s in shapes):
                     self._pool.kill()  # Each further try would hold up the others for as long.
                     raise FailedError(UNREACHABLE)
+                self._back_off(generation, shapes)
                 self._enter(generation, shapes, "this node joined" if self._outdated else why)
                 return generation
             reason = "the nodes did not exchange their ranks"
         raise self._ending()
+
+    def _back_off(self, generation: Generation, shapes: list[NodeShape]) -> None:
+        was_slow = any(node.late or node.busy for node in shapes)
+        if self._pool.silent(Did.CONNECT, Did.RESTORE) and not was_slow:
+            delay_s = RETRY_DELAYS_S.get(self._retries, 0.0)
+            self._wait(lambda: generation.ended or self._leaving(), delay_s)
 
     def _enter(self, generation: Generation, shapes: list[NodeShape], why: str) -> None:
         pool = self._pool

@@ -17,7 +17,7 @@ from rdzv.torch.inprocess.absence import NO_CLEANUP, Absence
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.entry import EntryDeadline
 from rdzv.torch.inprocess.joins import BackgroundJoin
-from rdzv.torch.inprocess.patience import LEAVING_S
+from rdzv.torch.inprocess.patience import LEAVING_S, RETRY_DELAYS_S
 from rdzv.torch.inprocess.pool import Pool
 from rdzv.torch.inprocess.shapes import PAUSE_KEY, STATE_KEY, NodeShape, ranks_of
 from rdzv.torch.inprocess.supervisor import Supervisor
@@ -346,6 +346,29 @@ def test_failed_collectives_are_in_a_row_only_without_progress_between(cluster: 
             host.shuts()
         retries.append([host.enters().retries for host in hosts])
     assert retries == [[count, count] for count in (1, 2, 1, 2, 1)]
+
+
+@pytest.mark.parametrize("connects", [False, True])
+def test_only_worlds_that_cannot_connect_are_retried_slowly(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, connects: bool
+) -> None:
+    monkeypatch.setitem(RETRY_DELAYS_S, 2, 10 * TIMEOUT_S)
+    hosts = a, b = pair(cluster)
+    a.say(Did.BREAK)
+    for host in hosts:
+        host.shuts()
+    for host in hosts:
+        host.gets(Do.ENTER)
+        host.say(Did.ENTER)
+        if connects:
+            host.say(Did.CONNECT)
+    a.say(Did.BREAK, "connection refused")
+    for host in hosts:
+        host.shuts()
+    if not connects:
+        stays(lambda: not (a.has_order or b.has_order), 1.0, "the network gets time")
+        b.supervisor.leave("it got SIGTERM")
+    assert a.gets(Do.ENTER).retries == 2
 
 
 def test_a_planned_change_waits_for_a_step_beyond_the_join_timeout(cluster: Cluster) -> None:
