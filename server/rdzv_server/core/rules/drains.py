@@ -59,6 +59,11 @@ def undrain(tables: Tables, run: Run, ask: msg.Undrain, by: str) -> tuple[str, s
         size = _next_size(tables, run, run.policy, {*_counted(run), *back})
         if size > len(run.live.participants) and not run.live.finished:
             effect += f"; the run forms again now, with {words.nodes(size)}"
+    elif holders := _holders_left_out(run, _covered(run, nodes)):
+        effect += (
+            f"; the training state is with {words.names(holders)}, still drained, "
+            "so the job may return to its checkpoint"
+        )
     if ask.dry_run:
         return "", effect
     for node in nodes:
@@ -255,6 +260,14 @@ def _check_known(run: Run, nodes: list[str], action: str) -> None:
 
 def _both_names(member: Member) -> str:
     return member.name if label(member) == member.name else words.node(member)
+
+
+def _holders_left_out(run: Run, back: list[Member]) -> list[str]:
+    """Name the nodes with the training state, if all of them stay drained."""
+    holders = [member for member in run.members.values() if member.has_state]
+    if any(member.drain is None for member in holders) or not set(back).isdisjoint(holders):
+        return []
+    return sorted(map(label, holders))
 
 
 def _check_all_would_hear(run: Run, ask: msg.Drain, away: set[Member]) -> None:

@@ -465,3 +465,17 @@ def test_an_urgent_drain_is_refused_while_a_staying_participant_reconnects(lab: 
     assert "no connection to b" in refused(drain(lab, "c", now=True)).message
     b.resume()
     assert "with 2 nodes" in effect(drain(lab, "c", now=True))
+
+
+def test_an_undrain_warns_if_the_only_state_stays_drained(lab: Lab) -> None:
+    a, b = (lab.node(name, rules=policy(1, 2)).join(workers="ready") for name in "ab")
+    a.ask(msg.WorkersUp(fence=a.assignment.fence, elastic=True))
+    effect(drain(lab, "a", now=True, force=True))
+    for node in (a, b):
+        node.join(workers="ready")
+    b.ask(msg.WorkersUp(fence=b.assignment.fence, elastic=True))
+    effect(drain(lab, "b", now=True, force=True))
+    b.join(workers="ready")
+    assert "state is with b, still drained" in effect(undrain(lab, "a", dry_run=True))
+    for nodes in ("b", "ab"):
+        assert "checkpoint" not in effect(undrain(lab, *nodes, dry_run=True))
