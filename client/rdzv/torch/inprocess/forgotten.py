@@ -172,4 +172,9 @@ def _left_out(loaded: list[ref[Module]], parts: Parts) -> set[str]:
 
 def _memory(module: Module) -> set[int]:
     """A subclass may give `parameters` another meaning."""
-    return storages(one for inner in module.modules() for one in inner._parameters.values())
+    return storages(
+        one
+        for inner in module.modules()
+        for name, one in (*inner._parameters.items(), *inner._buffers.items())
+        if name not in inner._non_persistent_buffers_set
+    )

@@ -132,3 +132,15 @@ def test_a_load_that_fills_a_module_outside_the_state_gets_a_warning(
 
     forgotten.load_in_place(load, Parts((model, torch.optim.SGD(model.parameters()), *more)))
     assert warnings == {"teacher": ["Linear"], "both": ["Sequential"]}.get(which, [])
+
+
+@pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.usefixtures("watched_models")
+def test_a_load_that_fills_only_buffers_outside_the_state_gets_a_warning(
+    warnings: list[str], persistent: bool
+) -> None:
+    model, normalizer = torch.nn.Linear(1, 1), torch.nn.Identity()
+    normalizer.register_buffer("mean", torch.zeros(1), persistent=persistent)
+    parts = Parts((model, torch.optim.SGD(model.parameters())))
+    forgotten.load_in_place(lambda: normalizer.load_state_dict(normalizer.state_dict()), parts)
+    assert warnings == ["Identity"] * persistent
