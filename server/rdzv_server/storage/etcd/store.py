@@ -43,6 +43,11 @@ PAGE_MAX, CHUNKS_PER_PAGE_MAX = 8_000, 256
 pages would take quadratic time.
 """
 
+PAGES_AHEAD = 16
+"""With millions of keys, that counting still takes most of the time. So if more pages than these
+remain, the next requests end at a guess of where that many do.
+"""
+
 PAGE_BYTES, GROWTH_MAX = 4 << 20, 16
 """Each page aims at this size, judging by the last one. The first is small."""
 
@@ -328,19 +333,20 @@ class EtcdStore:
         """Yield all rows with the prefix, at a single revision."""
         revision = self._read({"key": encoded(base)})["header"]["revision"]
         chunks, after_chunks = base + CHUNK, base + CHUNK + b"\xff"
-        yield from self._pages(base, encoded(chunks), revision, PAGE_MAX)
-        yield from self._pages(chunks, encoded(after_chunks), revision, CHUNKS_PER_PAGE_MAX)
-        yield from self._pages(after_chunks, range_end(base), revision, PAGE_MAX)
+        yield from self._pages(base, chunks, revision, PAGE_MAX)
+        yield from self._pages(chunks, after_chunks, revision, CHUNKS_PER_PAGE_MAX)
+        yield from self._pages(after_chunks, decoded(range_end(base)), revision, PAGE_MAX)
 
     def _pages(
-        self, low: bytes, end: str, revision: str, rows_max: int
+        self, low: bytes, end: bytes, revision: str, rows_max: int
     ) -> Iterator[tuple[bytes, bytes]]:
         limit, growth_max, grows_at = rows_max // GROWTH_MAX, GROWTH_MAX, 0.0
-        lost_s, page_s = 0.0, PAGE_S
+        lost_s, page_s, high = 0.0, PAGE_S, end
         while True:
             asked_at = time.monotonic()
             request = {
-                "key": encoded(low), "range_end": end, "limit": str(limit), "revision": revision,
+                "key": encoded(low), "range_end": encoded(high), "limit": str(limit),
+                "revision": revision,
             }  # fmt: skip
             try:
                 answer = self._read(request, TIMEOUT_S if limit == 1 else page_s)
@@ -361,8 +367,13 @@ class EtcdStore:
             for row in found:
                 yield decoded(row["key"]), value_of(row)
             if not answer.get("more"):
-                return
+                if high == end:
+                    return
+                low, high = high, end
+                continue
             low = decoded(found[-1]["key"]) + b"\0"
+            if int(answer.get("count", 0)) > PAGES_AHEAD * rows_max:
+                high = min(high, _ahead(decoded(found[0]["key"]), low))
             size = sum(len(row["key"]) + len(row.get("value", "")) for row in found)
             lost_s = 0.0 if size > SMALL_PAGE_BYTES else lost_s
             growth = growth_max if asked_at >= grows_at else 1
@@ -388,6 +399,13 @@ class EtcdStore:
     @staticmethod
     def _delete(key: bytes) -> _Operation:
         return {"request_delete_range": {"key": encoded(key)}}
+
+
+def _ahead(start: bytes, stop: bytes) -> bytes:
+    """Return a key after `stop`, as far from it as `PAGES_AHEAD` ranges like this one are long."""
+    size = max(len(start), len(stop)) + 1
+    low, high = (int.from_bytes(key.ljust(size, b"\0"), "big") for key in (start, stop))
+    return min(high + PAGES_AHEAD * (high - low), (1 << 8 * size) - 1).to_bytes(size, "big")
 
 
 def _batches(changes: Changes) -> Iterator[dict[bytes, bytes | None]]:

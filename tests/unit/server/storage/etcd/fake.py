@@ -53,6 +53,8 @@ class FakeGateway:
         """etcd's --max-request-bytes."""
         self.answer_bytes_max = 1 << 31
         """A larger answer does not arrive in time."""
+        self.counted = 0
+        """etcd counts all keys of a range, whatever the limit of the answer."""
 
     async def call(self, path: str, body: Mapping[str, Any], deadline_s: float) -> dict[str, Any]:
         assert deadline_s > 0
@@ -125,6 +127,9 @@ class FakeGateway:
                 told["value"] = _text(row.value)
             kvs.append(told)
         answer: dict[str, Any] = {"header": {"revision": str(self.revision)}}
+        self.counted += len(found)
+        if found:
+            answer["count"] = str(len(found))
         return (
             answer | ({"kvs": kvs} if kvs else {}) | ({"more": True} if len(found) > limit else {})
         )

@@ -14,6 +14,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from rdzv_server.core.state.records import key_bytes
 from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Claim, Election
 from rdzv_server.storage.etcd.gateway import Gateway
@@ -467,6 +468,29 @@ async def test_a_large_state_is_read_in_few_pages(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(cluster.etcd, "_range", read)
     assert len((await cluster.loaded())[1]) == 60_000
     assert sum(int(call.args[0].get("limit", 0)) > 1 for call in read.call_args_list) < 12
+
+
+async def test_etcd_need_not_count_a_huge_state_for_each_page(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("rdzv_server.storage.etcd.store.PAGE_MAX", 16)
+    cluster = Cluster()
+    await cluster.loaded()
+    keys = {key_bytes(("reply", 1000 + number // 2, number % 2)) for number in range(6_400)}
+    cluster.etcd.rows |= {b"/p/records/" + key: Row(b"v", 1) for key in keys}
+    assert (await cluster.loaded())[1].keys() == keys
+    assert cluster.etcd.counted < 30 * len(keys), "to the end each time, it is 200 times"
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_no_guess_of_a_range_loses_a_key(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr("rdzv_server.storage.etcd.store.PAGE_MAX", 16)
+    monkeypatch.setattr("rdzv_server.storage.etcd.store.PAGES_AHEAD", seed + 1)
+    cluster, rng = Cluster(), random.Random(seed)
+    await cluster.loaded()
+    keys = {bytes(rng.choices(b"\0\1a\xff", k=rng.randint(1, 7))) for _ in range(3_000)}
+    cluster.etcd.rows |= {b"/p/records/" + key: Row(b"v", 1) for key in keys}
+    assert (await cluster.loaded())[1].keys() == keys
 
 
 async def test_no_order_of_small_and_large_records_makes_a_huge_page(
