@@ -21,7 +21,8 @@ PROGRESS_STEPS = 10
 
 RETRY_DELAYS_S = {2: 5.0, 4: 8.0, 5: 16.0}
 """The wait before a world, by the number of failed ones in a row, if the last could not connect.
-Otherwise a name server's hiccup would use up all tries at once. Workers give up at 3 and 6.
+Otherwise a name server's hiccup would use up all tries at once. After three failures a newcomer
+gives up, and after six everybody does, so no wait would help there.
 """
 
 CHECK_S = 1.0

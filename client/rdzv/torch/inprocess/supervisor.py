@@ -489,8 +489,9 @@ class Supervisor:
 
     def _back_off(self, generation: Generation, shapes: list[NodeShape]) -> None:
         was_slow = any(node.late or node.busy for node in shapes)
-        if self._pool.silent(Did.CONNECT, Did.RESTORE) and not was_slow:
-            delay_s = RETRY_DELAYS_S.get(self._retries, 0.0)
+        delay_s = 0.0 if was_slow else RETRY_DELAYS_S.get(self._retries, 0.0)
+        if delay_s and self._pool.silent(Did.CONNECT, Did.RESTORE):
+            self._log(logging.WARNING, f"the ranks could not connect; next try in {delay_s:g} s")
             self._wait(lambda: generation.ended or self._leaving(), delay_s)
 
     def _enter(self, generation: Generation, shapes: list[NodeShape], why: str) -> None:

@@ -44,8 +44,8 @@ pages would take quadratic time.
 """
 
 PAGES_AHEAD = 16
-"""With millions of keys, that counting still takes most of the time. So if more pages than these
-remain, the next requests end at a guess of where that many do.
+"""If more pages than these remain, a request names a nearer end, about this far ahead. With
+millions of keys, etcd would otherwise spend most of the time on counting the rest.
 """
 
 PAGE_BYTES, GROWTH_MAX = 4 << 20, 16
