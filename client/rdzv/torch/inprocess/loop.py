@@ -49,6 +49,7 @@ from rdzv.torch.inprocess.resuming import (
     StepGenerators,
     check_together,
 )
+from rdzv.torch.inprocess.retries import NEWCOMER_RETRIES_MAX, RETRIES_MAX
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
 from rdzv.torch.inprocess.stateless import exit_stateless, without_cleanup
 from rdzv.torch.inprocess.warm_up import (
@@ -62,11 +63,6 @@ from rdzv.torch.inprocess.wrapping import watch_models
 log = logging.getLogger("rdzv")
 
 StepCheck = Rates | Schedule | Seeds | Splits | StepGenerators | Weights
-
-RETRIES_MAX = 6
-"""If collectives end this many worlds in a row although no node is lost, the fault will not go
-away. A newcomer gives up after half as many, in case it is the cause.
-"""
 
 TIMEOUT_MIN = timedelta(milliseconds=1)
 """torch counts in milliseconds. With 0, some of its waits fail at once and others never end."""
@@ -530,7 +526,7 @@ class _Trainer(Ordinary):
         # A world that ended without a fault is the only sign that a stateless script is not new.
         proven = self._connected_in < link.first_try
         established = self._state.version > BUILT or (self._state.version == BUILT and proven)
-        if stay.retries >= (RETRIES_MAX if established else RETRIES_MAX // 2):
+        if stay.retries >= (RETRIES_MAX if established else NEWCOMER_RETRIES_MAX):
             raise RuntimeError(
                 f"{stay.retries} worlds in a row have failed although no node was lost. Check the "
                 "network and its DNS, that all ranks call the same collectives, and that none is "

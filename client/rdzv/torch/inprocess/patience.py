@@ -19,12 +19,6 @@ COMPLETE_S = 300.0
 PROGRESS_STEPS = 10
 """A failure after this many steps is a new one. A fault of the script would show within fewer."""
 
-RETRY_DELAYS_S = {2: 5.0, 4: 8.0, 5: 16.0}
-"""The wait before a world, by the number of failed ones in a row, if the last could not connect.
-Otherwise a name server's hiccup would use up all tries at once. After three failures a newcomer
-gives up, and after six everybody does, so no wait would help there.
-"""
-
 CHECK_S = 1.0
 """Losing the connection to the server wakes nobody, so waits that depend on it look this often."""
 

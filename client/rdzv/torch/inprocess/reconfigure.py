@@ -22,11 +22,12 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from rdzv import arguments, worker
+from rdzv.torch.inprocess import loop  # noqa: F401 (its import guards the signal handlers)
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.connect import connect
 from rdzv.torch.inprocess.groups import Groups, cut_connections, open_store
 from rdzv.torch.inprocess.link import Link
-from rdzv.torch.inprocess.loop import RETRIES_MAX
+from rdzv.torch.inprocess.retries import RETRIES_MAX
 
 
 class _CurrentStore(dist.Store):

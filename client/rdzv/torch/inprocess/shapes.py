@@ -76,15 +76,6 @@ def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[
     }
 
 
-def retries_of(shapes: list[NodeShape], last_size: int, before: int) -> int:
-    """Count the worlds in a row that have failed although all their nodes are still there."""
-    same = last_size == len(shapes) and all(node.survivor for node in shapes)
-    if not same or not any(node.broke for node in shapes):
-        return 0
-    before = 0 if any(node.trained for node in shapes) else before
-    return before + (not any(node.busy for node in shapes))
-
-
 def newcomers(shapes: list[NodeShape]) -> str:
     """Name the new nodes, unless all are new. They are the first suspects if a world fails."""
     new = [node.new for node in shapes if node.new]

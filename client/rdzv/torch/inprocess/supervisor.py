@@ -29,20 +29,19 @@ from rdzv.torch.inprocess.patience import (
     COMPLETE_S,
     FOLLOW_S,
     LEAVING_S,
-    RETRY_DELAYS_S,
     STARTUP_S,
     STOPPING_S,
     UNEVEN,
     UNREACHABLE,
 )
 from rdzv.torch.inprocess.pool import Pool
+from rdzv.torch.inprocess.retries import Retries
 from rdzv.torch.inprocess.shapes import (
     PAUSE_KEY,
     NodeShape,
     newcomers,
     payloads,
     ranks_of,
-    retries_of,
     shape_of,
     state_key,
 )
@@ -82,16 +81,15 @@ class Supervisor:
         self._stopping = Stopping(pool, lambda text: self._log(logging.WARNING, text))
         self._leaving = self._departure.of_workers
         self._failure = self._rejoins_for = ""
-        self._connect_by = math.inf
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.
         Workers that take longer may be waiting for it in a collective.
         """
-        self._retries = 0
+        self._retries = Retries()
         self._none_stays = False
         """No node of the world will be left to carry its state on."""
         self._entry = EntryDeadline()
-        self._new, self._late, self._newcomers = True, False, ""
+        self._new, self._newcomers = True, ""
         self.crash = ""
         """The unexpected error that has ended the thread's work."""
         self._absence = Absence(node.engine)
@@ -375,8 +373,8 @@ class Supervisor:
     def _note_entry(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
         """Break a world whose ranks do not connect. Behind a firewall they would only wait.
 
-        The time counts from when the last node has entered. It doubles with each failure, in case a
-        large world is only slow. In their first world, workers may still be starting.
+        The time counts from when the last node has entered. In their first world, workers may still
+        be starting.
         """
         pool = self._pool
         if pool.silent(Did.ENTER):
@@ -393,12 +391,9 @@ class Supervisor:
                 self._ask(operations.kv_set(generation.fence, state_key(pool), b""))
         if worker is None or not meeting[0].is_set() or generation.over:
             return
-        now, limit_s = time.monotonic(), self._timeout_s * 2**self._retries
-        self._connect_by = min(self._connect_by, now + limit_s)
-        if now >= self._connect_by:
-            text = f"it did not connect to all ranks within {limit_s:g} s (pause_timeout)"
+        if limit := self._retries.exceeded(time.monotonic(), self._timeout_s):
+            text = f"it did not connect to all ranks within {limit}"
             worker.said.setdefault(Did.BREAK, Update(Did.BREAK, pool.world, text))
-            self._late = True
 
     def _report_up(self, generation: Generation) -> None:
         if self._up is not generation and not self._pool.silent(Did.RESTORE):
@@ -440,7 +435,8 @@ class Supervisor:
         self._pool.order(Do.SHUT, reason)
         self._between_worlds = True
         self._entry.is_cut_short &= generation.ended.kind == "scale_up"  # A timeout shows a hang.
-        self._entry.is_needed |= not (self._new or self._retries)  # The other holders may be gone.
+        # The other holders of the state may be gone.
+        self._entry.is_needed |= not (self._new or self._retries.count)
         began, limit_s = time.monotonic(), self._timeout_s
         self._absence.hold_join(held=True)
         self._wait(lambda: not self._pool.silent(Did.SHUT), limit_s)
@@ -471,46 +467,47 @@ class Supervisor:
             self._new |= self._outdated
             survivor = last is not None and not self._outdated
             name = self._node.client.options.node_id if self._new else ""
-            shape = shape_of(self._pool, name, survivor=survivor, late=self._late)
+            shape = shape_of(self._pool, name, survivor=survivor, late=self._retries.is_late)
             meeting = self._meet(generation, "ranks", shape)
             self._wait(meeting.is_set)
             if isinstance(meeting.value, msg.Released):
                 shapes = payloads(meeting.value, NodeShape)
-                self._retries = retries_of(shapes, last.world_size if last else 0, self._retries)
+                self._retries.note_generation(shapes, last.world_size if last else 0)
                 self._newcomers = newcomers(shapes)
-                if self._new and self._newcomers and self._retries and any(s.late for s in shapes):
-                    self._pool.kill()  # Each further try would hold up the others for as long.
-                    raise FailedError(UNREACHABLE)
-                self._back_off(generation, shapes)
+                self._pace(generation, shapes)
                 self._enter(generation, shapes, "this node joined" if self._outdated else why)
                 return generation
             reason = "the nodes did not exchange their ranks"
         raise self._ending()
 
-    def _back_off(self, generation: Generation, shapes: list[NodeShape]) -> None:
-        was_slow = any(node.late or node.busy for node in shapes)
-        delay_s = 0.0 if was_slow else RETRY_DELAYS_S.get(self._retries, 0.0)
+    def _pace(self, generation: Generation, shapes: list[NodeShape]) -> None:
+        """Give up or wait, if the ranks of the last world did not connect."""
+        is_suspect = self._new and self._newcomers
+        if is_suspect and self._retries.count and any(node.late for node in shapes):
+            self._pool.kill()  # Each further try would hold up the others for as long.
+            raise FailedError(UNREACHABLE)
+        delay_s = self._retries.delay_s(shapes)
         if delay_s and self._pool.silent(Did.CONNECT, Did.RESTORE):
             self._log(logging.WARNING, f"the ranks could not connect; next try in {delay_s:g} s")
             self._wait(lambda: generation.ended or self._leaving(), delay_s)
 
     def _enter(self, generation: Generation, shapes: list[NodeShape], why: str) -> None:
-        pool = self._pool
+        pool, retries = self._pool, self._retries.count
         ranks = {w.pid: ranks_of(shapes, generation.rank, w.local_rank) for w in pool.workers}
         size = sum(node.workers for node in shapes)
         found = Workers({pid: one["RANK"] for pid, one in ranks.items()}, len(ranks), size)
         shared = self._publish(generation, found)
         pool.next_world()
         # A restart of a busy worker, such as one that evaluates, must not cost the job its state.
-        self._entry.is_needed = (len(shapes) == 1 or not self._new) and not self._retries
+        self._entry.is_needed = (len(shapes) == 1 or not self._new) and not retries
         self._entry.start(time.monotonic())
         for worker in pool.workers:
             environment = shared | {name: str(value) for name, value in ranks[worker.pid].items()}
             worker.channel.send(
-                Order(Do.ENTER, pool.world, why, 0, environment, self._outdated, self._retries)
+                Order(Do.ENTER, pool.world, why, 0, environment, self._outdated, retries)
             )
-        self._outdated = self._between_worlds = self._late = False
-        self._connect_by = math.inf
+        self._outdated = self._between_worlds = False
+        self._retries.begin_world()
         self._absence.end()
 
     # --- waiting ------------------------------------------------------------------------------
@@ -560,7 +557,7 @@ class Supervisor:
         if (stuck := self._pool.silent(Did.ENTER)) is None:
             self._entry.stop()
         elif limit := self._entry.exceeded(now, short, long):
-            if self._retries:  # It may hang again, so this must count.
+            if self._retries.count:  # It may hang again, so this must count.
                 self._pool.kill_hanging()  # The others may save their state.
                 raise FailedError(f"{stuck} hangs, and has made a collective fail")
             raise RestartError(f"{stuck} did not leave the old world within {limit}")

@@ -17,8 +17,9 @@ from rdzv.torch.inprocess.absence import NO_CLEANUP, Absence
 from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.entry import EntryDeadline
 from rdzv.torch.inprocess.joins import BackgroundJoin
-from rdzv.torch.inprocess.patience import LEAVING_S, RETRY_DELAYS_S
+from rdzv.torch.inprocess.patience import LEAVING_S
 from rdzv.torch.inprocess.pool import Pool
+from rdzv.torch.inprocess.retries import RETRY_DELAYS_S
 from rdzv.torch.inprocess.shapes import PAUSE_KEY, STATE_KEY, NodeShape, ranks_of
 from rdzv.torch.inprocess.supervisor import Supervisor
 from rdzv.torch.node import Node
