@@ -13,8 +13,9 @@ from rdzv_server.storage.etcd.election import POLL_S, Claim, Election, LeaderCal
 from rdzv_server.storage.etcd.gateway import Gateway, pause
 from rdzv_server.storage.etcd.owner import register
 from rdzv_server.storage.etcd.padding import Padding
+from rdzv_server.storage.etcd.pages import LOST_S_MAX
 from rdzv_server.storage.etcd.place import EtcdCredentials, Place
-from rdzv_server.storage.etcd.store import LOST_S_MAX, EtcdStore
+from rdzv_server.storage.etcd.store import EtcdStore
 
 UNLOADABLE_S = 1.0
 """State that this server could not load is tried again after this long, so that another can win.

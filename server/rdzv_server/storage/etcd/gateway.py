@@ -108,9 +108,9 @@ def absent(key: bytes) -> Body:
     return {"key": encoded(key), "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
 
 
-def range_end(prefix: bytes) -> str:
+def range_end(prefix: bytes) -> bytes:
     """Return the end of the range for a prefix that ends with a slash."""
-    return encoded(prefix[:-1] + b"0")
+    return prefix[:-1] + b"0"
 
 
 def value_of(row: Body) -> bytes:

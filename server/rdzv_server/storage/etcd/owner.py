@@ -35,7 +35,7 @@ async def check_cluster(gateway: Gateway, place: Place, cluster: str) -> bool:
     base = place.key(b"")
     request = {
         "key": encoded(base),
-        "range_end": range_end(base),
+        "range_end": encoded(range_end(base)),
         "limit": str(limits.SHARDS_MAX + 2),  # one more than all leader keys
         "keys_only": True,
     }

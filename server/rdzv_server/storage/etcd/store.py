@@ -22,8 +22,9 @@ import msgspec
 from rdzv_server.storage import bundle
 from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Claim
-from rdzv_server.storage.etcd.gateway import Gateway, decoded, encoded, first, range_end, value_of
+from rdzv_server.storage.etcd.gateway import Gateway, encoded, first, range_end, value_of
 from rdzv_server.storage.etcd.owner import TIMEOUT_S, check_cluster, signature
+from rdzv_server.storage.etcd.pages import Pages
 from rdzv_server.storage.etcd.place import Place
 from rdzv_server.storage.sqlite.schema import CURRENT, Schema
 
@@ -41,24 +42,6 @@ size in memory. So a reader must know how large the rows ahead of it can be.
 PAGE_MAX, CHUNKS_PER_PAGE_MAX = 8_000, 256
 """A page has at most 32 MiB of values. etcd counts all remaining keys for each page, so smaller
 pages would take quadratic time.
-"""
-
-PAGES_AHEAD = 16
-"""If more pages than these remain, a request names a nearer end, about this far ahead. With
-millions of keys, etcd would otherwise spend most of the time on counting the rest.
-"""
-
-PAGE_BYTES, GROWTH_MAX = 4 << 20, 16
-"""Each page aims at this size, judging by the last one. The first is small."""
-
-PAGE_S = 2.0
-"""A page gets this long beyond twice the time of the slowest answer. It is then retried with fewer
-rows, because older servers wrote larger ones.
-"""
-
-SMALL_PAGE_BYTES, LOST_S_MAX = 16 << 10, 20.0
-"""If timeouts take this long and no larger page arrives between them, the way to etcd probably
-drops large packets. The load would outlast the jobs, so another server must try.
 """
 
 FAILING_S_MAX = 60.0
@@ -258,7 +241,8 @@ class EtcdStore:
 
     def _drop_parts(self) -> None:
         low = self._key(b"parts", b"")
-        self._write([{"request_delete_range": {"key": encoded(low), "range_end": range_end(low)}}])
+        span = {"key": encoded(low), "range_end": encoded(range_end(low))}
+        self._write([{"request_delete_range": span}])
 
     def _part(self, number: int) -> bytes:
         return self._key(b"parts", b"%06d" % number)
@@ -333,51 +317,12 @@ class EtcdStore:
         """Yield all rows with the prefix, at a single revision."""
         revision = self._read({"key": encoded(base)})["header"]["revision"]
         chunks, after_chunks = base + CHUNK, base + CHUNK + b"\xff"
-        yield from self._pages(base, chunks, revision, PAGE_MAX)
-        yield from self._pages(chunks, after_chunks, revision, CHUNKS_PER_PAGE_MAX)
-        yield from self._pages(after_chunks, decoded(range_end(base)), revision, PAGE_MAX)
-
-    def _pages(
-        self, low: bytes, end: bytes, revision: str, rows_max: int
-    ) -> Iterator[tuple[bytes, bytes]]:
-        limit, growth_max, grows_at = rows_max // GROWTH_MAX, GROWTH_MAX, 0.0
-        lost_s, page_s, high = 0.0, PAGE_S, end
-        while True:
-            asked_at = time.monotonic()
-            request = {
-                "key": encoded(low), "range_end": encoded(high), "limit": str(limit),
-                "revision": revision,
-            }  # fmt: skip
-            try:
-                answer = self._read(request, TIMEOUT_S if limit == 1 else page_s)
-            except StorageError as error:
-                if limit == 1 or not (error.cause == "io" or "larger than max" in str(error)):
-                    raise
-                now = time.monotonic()
-                lost_s += now - asked_at
-                if lost_s > LOST_S_MAX:
-                    text = f"{error}, but smaller answers arrive; check the MTU on the way to etcd"
-                    raise StorageError(text, "io") from error
-                limit, growth_max = max(1, limit // 8), 2
-                # If only small pages get through, timeouts must not take most of the time.
-                grows_at = now + (now - asked_at)
-                continue
-            page_s = min(max(page_s, PAGE_S + 2 * (time.monotonic() - asked_at)), TIMEOUT_S)
-            found = answer.get("kvs") or []
-            for row in found:
-                yield decoded(row["key"]), value_of(row)
-            if not answer.get("more"):
-                if high == end:
-                    return
-                low, high = high, end
-                continue
-            low = decoded(found[-1]["key"]) + b"\0"
-            if int(answer.get("count", 0)) > PAGES_AHEAD * rows_max:
-                high = min(high, _ahead(decoded(found[0]["key"]), low))
-            size = sum(len(row["key"]) + len(row.get("value", "")) for row in found)
-            lost_s = 0.0 if size > SMALL_PAGE_BYTES else lost_s
-            growth = growth_max if asked_at >= grows_at else 1
-            limit = max(1, min(rows_max, limit * growth, limit * PAGE_BYTES // size))
+        for low, end, rows_max in (
+            (base, chunks, PAGE_MAX),
+            (chunks, after_chunks, CHUNKS_PER_PAGE_MAX),
+            (after_chunks, range_end(base), PAGE_MAX),
+        ):
+            yield from Pages(self._read, revision, rows_max).rows(low, end)
 
     def _read(self, request: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
         return self._await(self._gateway.call("kv/range", request, timeout_s))
@@ -399,13 +344,6 @@ class EtcdStore:
     @staticmethod
     def _delete(key: bytes) -> _Operation:
         return {"request_delete_range": {"key": encoded(key)}}
-
-
-def _ahead(start: bytes, stop: bytes) -> bytes:
-    """Return a key after `stop`, as far from it as `PAGES_AHEAD` ranges like this one are long."""
-    size = max(len(start), len(stop)) + 1
-    low, high = (int.from_bytes(key.ljust(size, b"\0"), "big") for key in (start, stop))
-    return min(high + PAGES_AHEAD * (high - low), (1 << 8 * size) - 1).to_bytes(size, "big")
 
 
 def _batches(changes: Changes) -> Iterator[dict[bytes, bytes | None]]:

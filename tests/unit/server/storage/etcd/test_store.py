@@ -18,8 +18,9 @@ from rdzv_server.core.state.records import key_bytes
 from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Claim, Election
 from rdzv_server.storage.etcd.gateway import Gateway
+from rdzv_server.storage.etcd.pages import PAGE_S
 from rdzv_server.storage.etcd.place import Place
-from rdzv_server.storage.etcd.store import OPERATIONS_MAX, PAGE_S, EtcdStore
+from rdzv_server.storage.etcd.store import OPERATIONS_MAX, EtcdStore
 from rdzv_server.storage.sqlite.schema import CURRENT, Schema
 from tests.lab import some
 from tests.unit.server.storage.etcd.fake import FakeGateway, Row
@@ -329,7 +330,7 @@ def slow_down(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, page_s: float) 
         return answer
 
     clock = SimpleNamespace(monotonic=lambda: now[0])
-    monkeypatch.setattr("rdzv_server.storage.etcd.store.time", clock)
+    monkeypatch.setattr("rdzv_server.storage.etcd.pages.time", clock)
     monkeypatch.setattr(cluster.etcd, "_range", timed)
     return now
 
@@ -355,7 +356,7 @@ async def test_pages_stay_large_if_each_read_takes_seconds(monkeypatch: pytest.M
         return await call(path, body, deadline_s)
 
     clock = SimpleNamespace(monotonic=lambda: now[0])
-    monkeypatch.setattr("rdzv_server.storage.etcd.store.time", clock)
+    monkeypatch.setattr("rdzv_server.storage.etcd.pages.time", clock)
     monkeypatch.setattr(cluster.etcd, "call", slow)
     assert (await cluster.loaded())[1] == many
     assert now[0] < 90
@@ -485,7 +486,7 @@ async def test_etcd_need_not_count_a_huge_state_for_each_page(
 @pytest.mark.parametrize("seed", range(5))
 async def test_no_guess_of_a_range_loses_a_key(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr("rdzv_server.storage.etcd.store.PAGE_MAX", 16)
-    monkeypatch.setattr("rdzv_server.storage.etcd.store.PAGES_AHEAD", seed + 1)
+    monkeypatch.setattr("rdzv_server.storage.etcd.pages.PAGES_AHEAD", seed + 1)
     cluster, rng = Cluster(), random.Random(seed)
     await cluster.loaded()
     keys = {bytes(rng.choices(b"\0\1a\xff", k=rng.randint(1, 7))) for _ in range(3_000)}
