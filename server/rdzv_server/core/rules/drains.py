@@ -52,14 +52,15 @@ def undrain(tables: Tables, run: Run, ask: msg.Undrain, by: str) -> tuple[str, s
     nodes = sorted(run.drains.keys() & {*ask.nodes, *named, *aliases})
     if not nodes:
         return "", f"nothing changes, because {_were(ask.nodes)} not drained"
-    _check_ranks_free(run, _covered(run, nodes))
+    members = _covered(run, nodes)
+    _check_ranks_free(run, members)
     effect = f"{words.names(nodes)} can get a rank again"
     if run.live is not None and run.policy is not None:
-        back = [m for m in _covered(run, nodes) if m.join is not None or m.kind in LEAVING]
+        back = [m for m in members if m.join is not None or m.kind in LEAVING]
         size = _next_size(tables, run, run.policy, {*_counted(run), *back})
         if size > len(run.live.participants) and not run.live.finished:
             effect += f"; the run forms again now, with {words.nodes(size)}"
-    elif holders := _holders_left_out(run, _covered(run, nodes)):
+    elif holders := _holders_left_out(run, members):
         effect += (
             f"; the training state is with {words.names(holders)}, still drained, "
             "so the job may return to its checkpoint"
@@ -262,10 +263,14 @@ def _both_names(member: Member) -> str:
     return member.name if label(member) == member.name else words.node(member)
 
 
+def _holders(run: Run) -> set[Member]:
+    return {member for member in run.members.values() if member.has_state}
+
+
 def _holders_left_out(run: Run, back: list[Member]) -> list[str]:
     """Name the nodes with the training state, if all of them stay drained."""
-    holders = [member for member in run.members.values() if member.has_state]
-    if any(member.drain is None for member in holders) or not set(back).isdisjoint(holders):
+    holders = _holders(run)
+    if any(member.drain is None for member in holders) or not holders.isdisjoint(back):
         return []
     return sorted(map(label, holders))
 
@@ -290,7 +295,7 @@ def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
         )
     # Between two generations, the workers of a node with a rank may have restarted.
     all_have_it = run.live is not None and (run.live.shares_state or not run.live.elastic)
-    holders = None if all_have_it else {m for m in run.members.values() if m.has_state}
+    holders = None if all_have_it else _holders(run)
     if holders and holders.isdisjoint(staying):
         raise Refused(
             ErrorCode.DRAIN_REFUSED,
