@@ -28,6 +28,18 @@ def test_a_newcomer_that_cannot_connect_fails_alone(cluster: Cluster, role: str)
         assert not job.wrong()
 
 
+def test_a_newcomer_that_dies_in_the_middle_of_the_weights_fails_alone(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0"}, restarts=0)
+    healthy = job.add("transfers:large")
+    job.trains([healthy])
+    for transfer in ("state", "ddp"):
+        newcomer = job.add("transfers:large", environment={"DIES_IN": transfer})
+        assert newcomer.wait() == 1
+        assert len(newcomer.events("world")) == (transfer == "ddp")
+        job.trains([healthy])
+        assert healthy.starts == 1
+
+
 def test_only_the_node_with_a_failed_worker_restarts_and_keeps_its_rank(cluster: Cluster) -> None:
     job = Job(cluster, "2", nproc=2, restarts=1)
     healthy, broken = nodes = job.start(2)

@@ -51,7 +51,7 @@ ABANDON_S = 0.25
 
 STUCK_S = 1.0
 """A thread that sleeps this long in gloo, which has no connections left, will never wake up. gloo
-forgets the waiter of a send if it learns of a broken connection from that very send.
+forgets the waiter of a message that is under way when its connection breaks.
 """
 
 CONNECT_S = 5.0
@@ -421,7 +421,10 @@ class Groups:
 class _Sleep:
     """Measures how long a thread has been asleep in torch's communication."""
 
-    _PLACES = ("distributed/distributed_c10d.py", "parallel/distributed.py", "autograd/graph.py")
+    _PLACES = (
+        "distributed/distributed_c10d.py", "distributed/utils.py", "parallel/distributed.py",
+        "autograd/graph.py", "inprocess/wrapping.py",
+    )  # fmt: skip
 
     def __init__(self, thread: int) -> None:
         self._thread = thread

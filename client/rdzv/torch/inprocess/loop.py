@@ -52,13 +52,14 @@ from rdzv.torch.inprocess.resuming import (
 from rdzv.torch.inprocess.retries import NEWCOMER_RETRIES_MAX, RETRIES_MAX
 from rdzv.torch.inprocess.state import BUILT, OUTDATED, TORN, StateLostError, TrainingState
 from rdzv.torch.inprocess.stateless import exit_stateless, without_cleanup
+from rdzv.torch.inprocess.transfers import Transfers
 from rdzv.torch.inprocess.warm_up import (
     guard_handlers,
     is_rebuilding,
     lift_guard,
     run_deferred_handlers,
 )
-from rdzv.torch.inprocess.wrapping import watch_models
+from rdzv.torch.inprocess.wrapping import AROUND_DDP, watch_models, watching
 
 log = logging.getLogger("rdzv")
 
@@ -266,7 +267,8 @@ class _Trainer(Ordinary):
         self._link, self._groups, self._device = link, groups, device
         self._parts, self._load = parts, load
         self._gate = StepGate(link, device)
-        self._courier = courier = Courier(device, self._gate.check)
+        self._transfers = Transfers(link, device)
+        self._courier = courier = Courier(device, self._gate.check, self._transfers.run)
         self._state, self._caches = TrainingState(courier), Caches(courier)
         self.mixed = self._resumed = self._began = self._stepped = False
         self._rebuilds = False
@@ -302,7 +304,8 @@ class _Trainer(Ordinary):
                     link.restore_handlers(defer=self._rebuilds)
                     self._groups.gap.end()  # Until now, a handler would have saved the old shards.
                     self._began, self._world = True, world
-                    yield world
+                    with watching(AROUND_DDP, self._transfers.wrapping):
+                        yield world
                     self._check_entered()
         except GeneratorExit:
             self._end(Did.FAIL, "it left the loop before the training was complete")

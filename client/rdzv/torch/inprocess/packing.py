@@ -218,16 +218,23 @@ class _Contents(NamedTuple):
 
 
 class Courier:
-    """Broadcasts packed values. `check` raises if a collective so far may have been aborted."""
+    """Broadcasts packed values.
 
-    def __init__(self, device: torch.device, check: Callable[[], None]) -> None:
-        self._device, self._check = device, check
+    Args:
+        check: Raises if a collective so far may have been aborted.
+        run: Calls a collective with the other arguments, and may leave it unfinished.
+    """
+
+    def __init__(
+        self, device: torch.device, check: Callable[[], None], run: Callable[..., None]
+    ) -> None:
+        self._device, self._check, self._run = device, check, run
 
     def gather(self, numbers: tuple[int, ...]) -> list[list[int]]:
         """Return the numbers of all ranks."""
         mine = torch.tensor(numbers, device=self._device)
         rows = [torch.empty_like(mine) for _ in range(dist.get_world_size())]
-        dist.all_gather(rows, mine)
+        self._run(dist.all_gather, rows, mine)
         self._check()
         return torch.stack(rows).tolist()
 
@@ -254,11 +261,12 @@ class Courier:
             _Contents(one.tree, [(list(t.shape), str(t.dtype), t.is_cuda) for t in one.tensors])
             for one in values
         ])  # fmt: skip
-        dist.broadcast(torch.tensor([len(header)], device=self._device).view(torch.uint8), rank)
+        length = torch.tensor([len(header)], device=self._device).view(torch.uint8)
+        self._run(dist.broadcast, length, rank)
         data = torch.frombuffer(bytearray(header), dtype=torch.uint8)
-        dist.broadcast(data.to(self._device), rank)
+        self._run(dist.broadcast, data.to(self._device), rank)
         for pieces in _chunks(values, CHUNK_BYTES):
-            dist.broadcast(torch.cat([piece.to(self._device) for piece in pieces]), rank)
+            self._run(dist.broadcast, torch.cat([piece.to(self._device) for piece in pieces]), rank)
 
     def receive(self, source: int, *, keep: bool) -> list[Packed]:
         """Receive into new memory, so that this rank still has its own state if the source dies."""
@@ -280,7 +288,7 @@ class Courier:
 
     def _take(self, size: int, source: int) -> torch.Tensor:
         data = torch.empty(size, dtype=torch.uint8, device=self._device)
-        dist.broadcast(data, source)
+        self._run(dist.broadcast, data, source)
         self._check()
         return data
 

@@ -62,7 +62,7 @@ class Survivor(Courier):
     """Notes the collectives of rank 0. The other rank is a newcomer."""
 
     def __init__(self) -> None:
-        super().__init__(torch.device("cpu"), lambda: None)
+        super().__init__(torch.device("cpu"), lambda: None, lambda call, *args: call(*args))
         self.calls: list[str] = []
 
     def gather(self, numbers: tuple[int, ...]) -> list[list[int]]:

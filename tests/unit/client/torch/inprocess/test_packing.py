@@ -15,13 +15,17 @@ from rdzv.torch.inprocess import packing
 pytestmark = pytest.mark.torch
 
 
+def new_courier() -> packing.Courier:
+    return packing.Courier(torch.device("cpu"), lambda: None, lambda call, *args: call(*args))
+
+
 def sent(value: object, monkeypatch: pytest.MonkeyPatch) -> Any:
     return packing.unpack(over_the_wire(packing.pack(value, "state"), monkeypatch), {}, to_gpu=True)
 
 
 def over_the_wire(packed: packing.Packed, monkeypatch: pytest.MonkeyPatch) -> packing.Packed:
     wire: deque[torch.Tensor] = deque()
-    courier = packing.Courier(torch.device("cpu"), lambda: None)
+    courier = new_courier()
     monkeypatch.setattr(packing, "CHUNK_BYTES", 7)
     monkeypatch.setattr("torch.distributed.get_rank", lambda: 0)
     monkeypatch.setattr("torch.distributed.broadcast", lambda data, _: wire.append(data))
@@ -99,9 +103,7 @@ def test_the_momentum_of_a_sparse_embedding_is_sent(monkeypatch: pytest.MonkeyPa
 def test_a_checksum_shows_a_changed_bit_and_a_changed_order() -> None:
     def of(*tensors: torch.Tensor) -> int:
         state = [torch.ones(3, dtype=torch.bool), torch.empty(0), *tensors]
-        return packing.Courier(torch.device("cpu"), lambda: None).checksum(
-            [packing.pack(state, "")]
-        )
+        return new_courier().checksum([packing.pack(state, "")])
 
     weights = torch.arange(50_001.0)
     changed = weights.clone()
@@ -112,7 +114,7 @@ def test_a_checksum_shows_a_changed_bit_and_a_changed_order() -> None:
 
 def test_a_checksum_shows_a_change_in_any_chunk_and_a_swap_of_two() -> None:
     def of(tensor: torch.Tensor) -> int:
-        courier = packing.Courier(torch.device("cpu"), lambda: None)
+        courier = new_courier()
         return courier.checksum([packing.pack(tensor, "")])
 
     size = packing.CACHED_BYTES // 4
