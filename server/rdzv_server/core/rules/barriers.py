@@ -15,6 +15,7 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import PRINTABLE, AnyReply, Barrier, Error, Released
 from rdzv_server.core.rules import waits, words
 from rdzv_server.core.state.barriers import Arrival, BarrierRounds, Barriers, RoundResult, Terms
+from rdzv_server.core.state.quotas import has_content
 from rdzv_server.core.state.records import OF_GENERATION, OF_RUN
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
@@ -231,7 +232,8 @@ def _evicted(tables: Tables, run: Run, scope: int, name: str, decision: RoundRes
         if session is None or request_id not in session.transient:
             continue
         # A client may have used the id again, for a large reply. An error may have lost its text.
-        if (reply := session.replies.get(request_id)) is decision.reply or type(reply) is Error:
+        reply = session.replies.get(request_id)
+        if reply is decision.reply or (type(reply) is Error and not has_content(reply)):
             session.transient.discard(request_id)
             tables.save("reply", session_id, request_id)
             moved += 1

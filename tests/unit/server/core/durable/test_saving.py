@@ -1,5 +1,7 @@
 """A step writes exactly the records that it changed."""
 
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
@@ -382,18 +384,28 @@ def test_an_evicted_barrier_loses_its_records(
     assert names == {"two", "three"}
 
 
-@pytest.mark.parametrize("is_used_again", [False, True])
+@pytest.mark.parametrize("used_again_for", ["", "a payload", "an error"])
 def test_an_evicted_decision_stores_only_its_own_reply(
-    lab: RecordingLab, is_used_again: bool
+    lab: RecordingLab, used_again_for: str
 ) -> None:
-    (a,) = lab.world("a")
-    a.meet("small", request_id=1000)
-    if is_used_again:
+    a, b = lab.world("a", "b")
+
+    def meet(name: str, **more: Any) -> None:
+        b.meet(name)
+        a.meet(name, **more)
+
+    meet("small", request_id=1000)
+    if used_again_for:
         a.ask(msg.Heartbeat(settled=1000))
-        a.meet("large", request_id=1000, payload=bytes(1 << 15))
+    if used_again_for == "a payload":
+        meet("large", request_id=1000, payload=bytes(1 << 15))
+    elif used_again_for == "an error":
+        a.meet("alone", request_id=1000, timeout_ms=0)
+        lab.advance(0.1)
+        assert isinstance(a.session.replies[1000], msg.Error)
     for _ in range(limits.BARRIER_ROUNDS_KEPT):
-        a.meet("small")
-    assert (key_bytes(("reply", a.session.id, 1000)) in lab.stored) != is_used_again
+        meet("small")
+    assert (key_bytes(("reply", a.session.id, 1000)) in lab.stored) == (not used_again_for)
 
 
 def test_only_as_many_decisions_are_stored_as_are_kept(lab: RecordingLab) -> None:
