@@ -130,12 +130,12 @@ groups:
         # A load balancer's health checks fail the handshake too, but far less often.
         expr: >-
           rdzv_sessions == 0 and ignoring (event) (increase(rdzv_auth_denied_total[2m]) > 10
-          or increase(rdzv_refused_total{event="handshake_failed"}[2m]) > 240)
+          or increase(rdzv_refused_total{event=~"handshake_failed|foreign_protocol"}[2m]) > 240)
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: The server {{ $labels.instance }} has no nodes, and refuses the credentials of those that try.
-          description: Its log says who. Check its --token-file, its certificate and --tls-client-ca.
+          description: Its log says who. Check its --token-file, --tls-cert and --tls-client-ca.
       - alert: RdzvCannotLead
         expr: rdzv_cannot_lead == 1
         for: 5m

@@ -213,6 +213,16 @@ tests:
       - {eval_time: 4m, expr: *firing}
       - {eval_time: 6m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvRefusesAll"}', value: 1}]}
 
+  - name: a server has restarted without TLS
+    interval: 1m
+    input_series:
+      - {series: 'rdzv_refused_total{job="rdzv",instance="a",event="handshake_failed"}', values: 0+0x8}
+      - {series: 'rdzv_refused_total{job="rdzv",instance="a",event="foreign_protocol"}', values: 0+0x4 200+200x3}
+      - {series: 'rdzv_sessions{job="rdzv",instance="a"}', values: 0+0x8}
+    promql_expr_test:
+      - {eval_time: 4m, expr: *firing}
+      - {eval_time: 7m, expr: *firing, exp_samples: [{labels: '{alertname="RdzvRefusesAll"}', value: 1}]}
+
   - name: a standby has lost etcd
     interval: 1m
     input_series:
