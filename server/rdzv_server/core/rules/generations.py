@@ -120,6 +120,7 @@ def _note_newcomers(tables: Tables, run: Run, members: Sequence[Member], *, elas
     pauses = elastic and any(m.seat is not None and not m.connecting for m in members)
     for member in members if run.formed else ():
         member.connecting = pauses and (member.connecting or member.seat is None)
+        member.on_trial |= member.connecting
         if member.seat is None and not elastic:
             member.admitted_at = tables.t
 
@@ -338,6 +339,7 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     awaits_replacement = run.policy is not None and run.policy.below_min == "wait"
     failed = ended.kind == "failed" and member.seat is not None and not awaits_replacement
     failed &= in_world or member.drain is None  # The job no longer depends on a drained node.
+    failed &= not member.on_trial
     communicator_ends.session_gone(tables, run, session, ended.reason)
     if member.seat is not None:
         # A silent node may have lived until its next heartbeat was due.

@@ -369,7 +369,7 @@ def _begin_job(tables: Tables, run: Run, session: Session, ask: msg.Join) -> Non
     run.flaps = Flaps()
     run.warned.clear()
     for member in run.members.values():
-        member.admitted_at, member.connecting = None, False
+        member.admitted_at, member.connecting, member.on_trial = None, False, False
         if member.seat is not None:
             member.seat = None
             roster.recount(run, member)

@@ -98,7 +98,7 @@ def workers_connected(tables: Tables, session: Session, report: WorkersUp) -> Do
         if (member := session.member) is not None:
             if not member.has_state:
                 tables.save("session", session.id)
-            member.has_state, member.connecting = True, False
+            member.has_state, member.connecting, member.on_trial = True, False, False
     if report.elastic or not generation.elastic:  # Elastic workers connect before they get state.
         history.workers_up(tables, run, session)
     return Done()

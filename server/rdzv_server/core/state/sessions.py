@@ -253,6 +253,8 @@ class Member:
     """The time at which it was announced or admitted as a newcomer. None in the first world."""
     connecting: bool = False
     """An elastic job has paused for it, and its workers do not have the state yet."""
+    on_trial: bool = False
+    """It has had no state since it came into an elastic job, so its failure is not the job's."""
     successor: bool = False
     """It belongs to the next job under this run id, and waits for the current one to end."""
     missed: msg.Fence | None = None

@@ -352,3 +352,27 @@ def test_s39_a_participant_that_was_lost_meanwhile_shows_too_that_nobody_began(
     back = a.hello() if is_same_process else lab.node("a", rules=policy(2), incarnation=2)
     back.join(last=first, workers="ready", launch=TRAIN)
     assert back.assignment.previous == (first if is_same_process else second)
+
+
+@pytest.mark.parametrize("had_state", [False, True])
+@pytest.mark.parametrize("restarts", [0, 2])
+def test_a_replacement_that_fails_before_it_has_the_state_does_not_stop_the_job(
+    lab: Lab, restarts: int, had_state: bool
+) -> None:
+    rules = policy(2)
+    a, b = training(lab, rules, "a", "b")
+    spare = lab.node("spare", rules=rules)
+    b.leave("drained")
+    join(spare, a)
+    if had_state:
+        spare.ask(msg.WorkersUp(fence=spare.live_fence(), elastic=True))
+    for _ in range(restarts):
+        join(spare, workers="starting")
+        join(a, spare)
+    join(spare, workers="starting")
+    join(a)
+    spare.leave("failed")
+    assert (a.code is not None) == had_state
+    if not had_state:
+        join(lab.node("c", rules=rules))
+        assert a.assignment.world_size == 2
