@@ -69,6 +69,11 @@ def test_it_names_missing_nodes_behind_a_token_and_outlasts_the_server(
     with socket.create_connection(("127.0.0.1", urlsplit(link).port or 0), TIMEOUT_S) as scan:
         scan.sendall(b"\x16\x03\x01 no HTTP\r\n\r\n")
         assert b" 400 " in scan.recv(100)
+    for target, header in ((b"http://xn--_/", b"Accept: *"), (b"/", b"Expect: \xff")):
+        with socket.create_connection(("127.0.0.1", urlsplit(link).port or 0), TIMEOUT_S) as scan:
+            scan.sendall(b"GET %b HTTP/1.1\r\nHost: x\r\n%b\r\n\r\n" % (target, header))
+            scan.shutdown(socket.SHUT_WR)
+            scan.recv(100)
     ui.signal(signal.SIGINT)
     assert ui.wait() == 0
     assert "Traceback" not in ui.log

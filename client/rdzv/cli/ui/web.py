@@ -11,6 +11,7 @@ import ipaddress
 import logging
 import signal
 import socket
+import traceback
 from importlib import resources
 from urllib.parse import unquote_to_bytes
 
@@ -125,7 +126,8 @@ async def serve(target: Target, host: str, port: int, password: str, *, in_link:
     signals = (signal.SIGINT, signal.SIGTERM)
     for number in signals:
         loop.add_signal_handler(number, stop.set)
-    logging.getLogger("aiohttp.server").addFilter(_is_our_fault)
+    for name in ("aiohttp.server", "asyncio"):
+        logging.getLogger(name).addFilter(_is_our_fault)
     runner = web.AppRunner(
         Site(target, password).application(), access_log=None, shutdown_timeout=SHUTDOWN_S
     )
@@ -146,7 +148,12 @@ async def serve(target: Target, host: str, port: int, password: str, *, in_link:
 
 def _is_our_fault(record: logging.LogRecord) -> bool:
     """aiohttp logs a traceback for each malformed request, and any port scan sends those."""
-    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
+    if not record.exc_info:
+        return True
+    _, error, trace = record.exc_info
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(trace))
+    is_ours = any(name.startswith("rdzv.") for name in modules)
+    return is_ours and not isinstance(error, HttpProcessingError)
 
 
 def _announce(host: str, port: int, password: str) -> None:
