@@ -60,7 +60,7 @@ def undrain(tables: Tables, run: Run, ask: msg.Undrain, by: str) -> tuple[str, s
         size = _next_size(tables, run, run.policy, {*_counted(run), *back})
         if size > len(run.live.participants) and not run.live.finished:
             effect += f"; the run forms again now, with {words.nodes(size)}"
-    elif holders := _holders_left_out(run, members):
+    if holders := _holders_left_out(run, members):
         effect += (
             f"; the training state is with {words.names(holders)}, still drained, "
             "so the job may return to its checkpoint"

@@ -475,6 +475,7 @@ def test_an_undrain_warns_if_the_only_state_stays_drained(lab: Lab) -> None:
         node.join(workers="ready")
     b.ask(msg.WorkersUp(fence=b.assignment.fence, elastic=True))
     effect(drain(lab, "b", now=True, force=True))
+    assert "state is with b" in effect(undrain(lab, "a", dry_run=True)), "b is still in its step"
     b.join(workers="ready")
     assert "state is with b, still drained" in effect(undrain(lab, "a", dry_run=True))
     for nodes in ("b", "ab"):
