@@ -343,7 +343,7 @@ class _Trainer(Ordinary):
 
     def restore(self, parts: Parts, load: Load | None, *, rebuilt: bool) -> str:
         self._link.counts_steps = bool(parts.optimizers)
-        has_trained = self._state.version != BUILT
+        has_trained = self._state.has_begun and self._state.version != BUILT
         if load is not None and self._state.version <= BUILT:
             self._link.handlers.mute_if_any()
         source = self._state.restore(parts, load, rebuilt=rebuilt)

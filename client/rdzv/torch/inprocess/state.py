@@ -4,8 +4,9 @@ Each rank's state has a version, which grows with every step. The newest version
 wins, and its holders send it to the ranks that need it.
 """
 
+import contextlib
 import logging
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -15,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from rdzv.torch.inprocess.forgotten import load_in_place
 from rdzv.torch.inprocess.origin import Origin, check_origin, own_origin
-from rdzv.torch.inprocess.packing import Courier, Packed, pack, unpack
+from rdzv.torch.inprocess.packing import Courier, Packed, is_equal, pack, unpack
 from rdzv.torch.inprocess.parts import Capture, Parts
 from rdzv.torch.inprocess.state_dicts import load_object, read_state
 
@@ -108,25 +109,53 @@ def check_format(rows: Sequence[Sequence[int]]) -> None:
         )
 
 
+_Saved = tuple[Packed, Packed]
+"""The state of a scheduler, and the learning rates."""
+
+
 class FirstSchedules:
     """A load is repeated if the world ends meanwhile. It must not advance a scheduler twice."""
 
     def __init__(self) -> None:
-        self._built: WeakKeyDictionary[LRScheduler, tuple[Packed, Any]] = WeakKeyDictionary()
+        self._built: WeakKeyDictionary[LRScheduler, _Saved] = WeakKeyDictionary()
 
-    def rewind(self, parts: Parts) -> None:
-        """Give the schedulers and their rates the values that they had at the first call."""
-        groups = [group for group in parts.param_groups() if "lr" in group]
-        for one in parts.given:
-            if not (isinstance(one, LRScheduler) and isinstance(one, Hashable)):
-                continue
-            if one not in self._built:
-                self._built[one] = deepcopy((read_state(one), [group["lr"] for group in groups]))
-                continue
-            state, rates = deepcopy(self._built[one])
-            load_object(one, state, parts.given_dicts)
-            for group, rate in zip(groups, rates, strict=False):
-                group["lr"] = rate
+    @contextlib.contextmanager
+    def rewound(self, parts: Parts) -> Iterator[None]:
+        """Give the schedulers and their rates the values that they had at the first call.
+
+        A `load` that changes none of them may have skipped a checkpoint that it has read before.
+        They then get their values back.
+        """
+        own = [one for one in parts.given if isinstance(one, LRScheduler)]
+        before = {one: _schedule(one, parts) for one in own if isinstance(one, Hashable)}
+        again = [one for one in before if one in self._built]
+        for one, schedule in before.items():
+            self._built.setdefault(one, schedule)
+        for one in again:
+            _set_schedule(one, parts, self._built[one])
+        rewound = {one: _schedule(one, parts) for one in again}
+        try:
+            yield
+        finally:
+            if all(all(map(is_equal, _schedule(one, parts), rewound[one])) for one in again):
+                for one in again:
+                    _set_schedule(one, parts, before[one])
+
+
+def _rated_groups(parts: Parts) -> list[dict[str, Any]]:
+    return [group for group in parts.param_groups() if "lr" in group]
+
+
+def _schedule(scheduler: LRScheduler, parts: Parts) -> _Saved:
+    rates = [group["lr"] for group in _rated_groups(parts)]
+    return deepcopy((read_state(scheduler), pack(rates, "lr")))
+
+
+def _set_schedule(scheduler: LRScheduler, parts: Parts, schedule: _Saved) -> None:
+    state, rates = deepcopy(schedule)
+    load_object(scheduler, state, parts.given_dicts)
+    for group, rate in zip(_rated_groups(parts), unpack(rates, {}, to_gpu=True), strict=False):
+        group["lr"] = rate
 
 
 class TrainingState:
@@ -143,7 +172,7 @@ class TrainingState:
         self._rebuilt = False
         self._as_built = True
         """No step and no other rank's state has come since the script built or loaded its own."""
-        self._has_begun = False
+        self.has_begun = False
         """The objects have been in a world. Without a checkpoint, `load` may reset only a part."""
         self._schedules = FirstSchedules()
 
@@ -163,7 +192,7 @@ class TrainingState:
         """Fill `parts`, and return where the state came from. `rebuilt` objects are new ones."""
         check_format(self._courier.gather((EXCHANGE_FORMAT, self.version)))
         self._rebuilt = rebuilt
-        if self.version == OUTDATED and load is not None and not self._has_begun:
+        if self.version == OUTDATED and load is not None and not self.has_begun:
             self.version = BUILT  # A spare's objects are as good as new.
         if self._capture is None:
             self._capture = parts.capture()
@@ -182,9 +211,8 @@ class TrainingState:
             # Without a checkpoint, `load` may do nothing. It then cannot mend torn objects.
             after = TORN if self.version == TORN and not rebuilt else BUILT
             self.version, self._capture = TORN, None
-            if not self._has_begun:
-                self._schedules.rewind(parts)
-            load_in_place(load, parts)
+            with contextlib.nullcontext() if self.has_begun else self._schedules.rewound(parts):
+                load_in_place(load, parts)
             parts.note_load()
             self._origin, self._as_built = self._own, True
             self._capture, self.version, rebuilt = parts.capture(), after, False
@@ -195,7 +223,7 @@ class TrainingState:
         received = self._hand_over(parts, offers, handover, rebuilt)
         # A version must never name two different states.
         self.version = newest if live and handover.version == newest else max(newest, BUILT) + 1
-        self._parts, self._has_begun = parts, True
+        self._parts, self.has_begun = parts, True
         holders = [one.needs for one in offers].count(shard := parts.shard)
         self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
         return ("peer" if received else "memory") if live else "checkpoint"

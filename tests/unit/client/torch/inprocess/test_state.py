@@ -100,7 +100,10 @@ def test_s39_outdated_objects_are_not_the_source_of_a_checkpoint(
 
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
 @pytest.mark.parametrize("rebuilt", [False, True])
-def test_a_repeated_load_does_not_advance_a_scheduler_twice(courier: Mock, rebuilt: bool) -> None:
+@pytest.mark.parametrize("loads_again", [False, True])
+def test_a_repeated_load_advances_a_scheduler_exactly_once(
+    courier: Mock, rebuilt: bool, loads_again: bool
+) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
@@ -115,5 +118,6 @@ def test_a_repeated_load_does_not_advance_a_scheduler_twice(courier: Mock, rebui
             Parts((model, optimizer, scheduler)), load_until_the_world_ends, rebuilt=rebuilt
         )
     courier.gather = gather
-    own.restore(Parts((model, optimizer, scheduler)), scheduler.step, rebuilt=rebuilt)
+    load = scheduler.step if loads_again else Mock()
+    own.restore(Parts((model, optimizer, scheduler)), load, rebuilt=rebuilt)
     assert (scheduler.last_epoch, optimizer.param_groups[0]["lr"]) == (1, 0.5)
