@@ -59,7 +59,7 @@ from rdzv.torch.inprocess.warm_up import (
     lift_guard,
     run_deferred_handlers,
 )
-from rdzv.torch.inprocess.wrapping import AROUND_DDP, watch_models, watching
+from rdzv.torch.inprocess.wrapping import watch_models
 
 log = logging.getLogger("rdzv")
 
@@ -304,7 +304,7 @@ class _Trainer(Ordinary):
                     link.restore_handlers(defer=self._rebuilds)
                     self._groups.gap.end()  # Until now, a handler would have saved the old shards.
                     self._began, self._world = True, world
-                    with watching(AROUND_DDP, self._transfers.wrapping):
+                    with self._transfers.serving_ddp():
                         yield world
                     self._check_entered()
         except GeneratorExit:
