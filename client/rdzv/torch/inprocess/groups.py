@@ -108,15 +108,43 @@ def cut_connections(store_port: int = 0) -> None:
     gloo sets timeouts on sockets that never block. That has no effect, and tells them apart from
     the script's own connections.
     """
+    _shut_down(
+        socket.SHUT_RD,  # gloo handles a failed read better.
+        lambda sock: sock.getpeername()[1] == store_port or _is_gloos(sock),
+    )
+
+
+def open_files() -> set[str]:
+    """Name the open files of this process. Unlike a descriptor, a socket's name is not reused."""
+    names = set()
+    for descriptor in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):
+            names.add(os.readlink(f"/proc/self/fd/{descriptor}"))
+    return names
+
+
+def cut_nccl_init(before: set[str]) -> None:
+    """Make an init fail that polls for a dead peer. It has no abort, and would keep a core busy.
+
+    Unlike Python and most libraries, NCCL lets child processes inherit its sockets.
+    """
+    _shut_down(
+        socket.SHUT_RDWR,
+        lambda sock: (
+            sock.get_inheritable() and os.readlink(f"/proc/self/fd/{sock.fileno()}") not in before
+        ),
+    )
+
+
+def _shut_down(how: int, is_chosen: Callable[[socket.socket], bool]) -> None:
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         with contextlib.suppress(OSError):
             # This flag only keeps Python from changing the mode of a socket that it does not own.
             kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
             sock = socket.socket(socket.AF_INET, kind, 0, descriptor)
             try:
-                peer = sock.getpeername()
-                if isinstance(peer, tuple) and (peer[1] == store_port or _is_gloos(sock)):
-                    sock.shutdown(socket.SHUT_RD)  # gloo handles a failed read better.
+                if isinstance(sock.getsockname(), tuple) and is_chosen(sock):
+                    sock.shutdown(how)
             finally:
                 sock.detach()
 
@@ -252,7 +280,7 @@ class Groups:
                 link.changed.notify_all()
 
         thread = threading.Thread(target=work, name="rdzv-init", daemon=True)
-        self._opening = True
+        self._opening, before = True, open_files() if self._nccl else set()
         thread.start()
         with link.changed:
             link.changed.wait_for(lambda: outcome or stay.over)
@@ -262,6 +290,9 @@ class Groups:
             thread.join(ABANDON_S)
             with link.changed:
                 _abandon(thread)
+            if self._nccl and thread.is_alive():
+                cut_nccl_init(before)
+                thread.join(ABANDON_S)
             raise WorldEnded(stay.over)
         self._opening = False
         if isinstance(outcome[0], Exception):

@@ -1,5 +1,6 @@
 """What ends with a world: some errors, and the checkpoints that are being written."""
 
+import contextlib
 import socket
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -16,7 +17,14 @@ import torch.distributed.checkpoint as dcp
 from rdzv import errors
 from rdzv.torch.inprocess.checkpoints import pin_checkpoints
 from rdzv.torch.inprocess.gap import Gap
-from rdzv.torch.inprocess.groups import Groups, describe, is_collective_error, open_store
+from rdzv.torch.inprocess.groups import (
+    Groups,
+    cut_nccl_init,
+    describe,
+    is_collective_error,
+    open_files,
+    open_store,
+)
 from rdzv.torch.inprocess.link import Stay
 from tests.kit.wait import TIMEOUT_S, until
 from tests.unit.client.torch.inprocess.alone import init_alone
@@ -130,3 +138,19 @@ def test_a_group_that_is_reconfigured_keeps_its_collectives_after_a_world_of_one
     finally:
         link.closed = True
         groups.join()
+
+
+def test_only_the_sockets_of_an_nccl_init_are_cut() -> None:
+    with contextlib.ExitStack() as stack:
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+
+        def connect(*, like_nccl: bool) -> socket.socket:
+            sock = stack.enter_context(socket.create_connection(listener.getsockname(), TIMEOUT_S))
+            sock.set_inheritable(like_nccl)
+            return sock
+
+        older, before = connect(like_nccl=True), open_files()
+        of_script, of_init = connect(like_nccl=False), connect(like_nccl=True)
+        cut_nccl_init(before)
+        assert of_init.recv(1) == b""
+        assert older.send(b"a") == of_script.send(b"b") == 1
