@@ -120,7 +120,7 @@ def _note_newcomers(tables: Tables, run: Run, members: Sequence[Member], *, elas
     pauses = elastic and any(m.seat is not None and not m.connecting for m in members)
     for member in members if run.formed else ():
         member.connecting = pauses and (member.connecting or member.seat is None)
-        member.on_trial |= member.connecting
+        member.on_trial = pauses and (member.on_trial or member.seat is None)
         if member.seat is None and not elastic:
             member.admitted_at = tables.t
 

@@ -376,3 +376,17 @@ def test_a_replacement_that_fails_before_it_has_the_state_does_not_stop_the_job(
     if not had_state:
         join(lab.node("c", rules=rules))
         assert a.assignment.world_size == 2
+
+
+def test_a_replacement_counts_like_any_node_once_all_workers_have_restarted(lab: Lab) -> None:
+    rules = policy(2)
+    a, b = training(lab, rules, "a", "b")
+    spare = lab.node("spare", rules=rules)
+    b.leave("drained")
+    join(spare, a)
+    for node in (a, spare):
+        node.join(workers="stopped", launch=msg.Launch(script="ordinary.py"))
+    assert not a.assignment.elastic
+    spare.leave("failed")
+    a.join(workers="stopped", launch=msg.Launch(script="ordinary.py"))
+    assert a.code is not None
