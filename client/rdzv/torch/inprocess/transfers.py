@@ -5,6 +5,7 @@ transfers run in the background, and the worker waits only while the world lasts
 """
 
 import contextlib
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -89,6 +90,9 @@ def _without_signals(call: Callable[[], None]) -> None:
 
     Ctrl-C would otherwise stop the ranks at different buckets, and their last save would hang.
     """
+    if threading.current_thread() is not threading.main_thread():  # No handler runs there.
+        call()
+        return
     done: torch.futures.Future[None] = torch.futures.Future()
     with ThreadPoolExecutor(1, "rdzv-transfer") as thread:
         outcome = thread.submit(torch.inference_mode(torch.is_inference_mode_enabled())(call))
