@@ -109,8 +109,11 @@ def check_format(rows: Sequence[Sequence[int]]) -> None:
         )
 
 
-_Saved = tuple[Packed, Packed]
-"""The state of a scheduler, and the learning rates."""
+class _Saved(NamedTuple):
+    """The state of a scheduler, and the learning rates."""
+
+    state: Packed
+    rates: Packed
 
 
 class FirstSchedules:
@@ -123,8 +126,8 @@ class FirstSchedules:
     def rewound(self, parts: Parts) -> Iterator[None]:
         """Give the schedulers and their rates the values that they had at the first call.
 
-        A `load` that changes none of them may have skipped a checkpoint that it has read before.
-        They then get their values back.
+        A `load` that leaves a scheduler alone may have skipped a checkpoint that it has read
+        before. That scheduler then gets its values back.
         """
         own = [one for one in parts.given if isinstance(one, LRScheduler)]
         before = {one: _schedule(one, parts) for one in own if isinstance(one, Hashable)}
@@ -137,9 +140,22 @@ class FirstSchedules:
         try:
             yield
         finally:
-            if all(all(map(is_equal, _schedule(one, parts), rewound[one])) for one in again):
-                for one in again:
-                    _set_schedule(one, parts, before[one])
+            loaded = {one: _schedule(one, parts) for one in again}
+            for one in again:
+                _undo_rewind(one, parts, before[one], rewound[one], loaded[one])
+
+
+def _undo_rewind(
+    scheduler: LRScheduler, parts: Parts, before: _Saved, rewound: _Saved, loaded: _Saved
+) -> None:
+    if is_equal(loaded.state, rewound.state) and not is_equal(before.state, rewound.state):
+        rates = before.rates if is_equal(loaded.rates, rewound.rates) else loaded.rates
+        _set_schedule(scheduler, parts, _Saved(before.state, rates))
+        log.warning(
+            "rdzv: `load` was called again and did not set the %s, so that stays where the earlier "
+            "call left it. If that is wrong, let `load` set it each time",
+            type(scheduler).__name__,
+        )
 
 
 def _rated_groups(parts: Parts) -> list[dict[str, Any]]:
@@ -148,7 +164,7 @@ def _rated_groups(parts: Parts) -> list[dict[str, Any]]:
 
 def _schedule(scheduler: LRScheduler, parts: Parts) -> _Saved:
     rates = [group["lr"] for group in _rated_groups(parts)]
-    return deepcopy((read_state(scheduler), pack(rates, "lr")))
+    return deepcopy(_Saved(read_state(scheduler), pack(rates, "lr")))
 
 
 def _set_schedule(scheduler: LRScheduler, parts: Parts, schedule: _Saved) -> None:

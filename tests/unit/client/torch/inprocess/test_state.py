@@ -100,9 +100,9 @@ def test_s39_outdated_objects_are_not_the_source_of_a_checkpoint(
 
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
 @pytest.mark.parametrize("rebuilt", [False, True])
-@pytest.mark.parametrize("loads_again", [False, True])
+@pytest.mark.parametrize("again", ["loads", "skips", "sets the rate"])
 def test_a_repeated_load_advances_a_scheduler_exactly_once(
-    courier: Mock, rebuilt: bool, loads_again: bool
+    courier: Mock, rebuilt: bool, again: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
@@ -118,6 +118,14 @@ def test_a_repeated_load_advances_a_scheduler_exactly_once(
             Parts((model, optimizer, scheduler)), load_until_the_world_ends, rebuilt=rebuilt
         )
     courier.gather = gather
-    load = scheduler.step if loads_again else Mock()
+    rate = 0.25 if again == "sets the rate" else 0.5
+
+    def load() -> None:
+        if again == "loads":
+            scheduler.step()
+        elif again == "sets the rate":
+            optimizer.param_groups[0]["lr"] = rate
+
     own.restore(Parts((model, optimizer, scheduler)), load, rebuilt=rebuilt)
-    assert (scheduler.last_epoch, optimizer.param_groups[0]["lr"]) == (1, 0.5)
+    assert (scheduler.last_epoch, optimizer.param_groups[0]["lr"]) == (1, rate)
+    assert ("did not set the ExponentialLR" in caplog.text) == (again != "loads")
