@@ -194,7 +194,8 @@ clean:  ## remove the virtual environment, caches and build output
 $(VENV)/ready: $(INPUTS)
 	@$(PYTHON) -c 'import sys; sys.exit("rdzv needs Python 3.10 or later, this is " + sys.version.split()[0] if sys.version_info < (3, 10) else 0)'
 	@echo "setting up $(VENV) (once)"
-	@$(PYTHON) -m venv $(VENV)
+	@# To create it again with another Python would mix the two.
+	@test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	@$(PIP) $(TORCH_SPEC)
 	@$(PIP) -e '.[server]'
 	@touch $@
@@ -214,7 +215,7 @@ $(VENV)/ready-fuzz: $(VENV)/ready-test
 
 $(AUDIT)/ready: tests/constraints.txt Makefile
 	@echo "setting up $(AUDIT) (once)"
-	@$(PYTHON) -m venv $(AUDIT)
+	@$(PYTHON) -m venv --clear $(AUDIT)
 	@$(AUDIT)/bin/python -m pip --disable-pip-version-check install --quiet -c tests/constraints.txt $(AUDIT_TOOLS)
 	@touch $@
 
@@ -247,7 +248,7 @@ $(VENV)/ready-demo: $(VENV)/ready Makefile
 # NVRx's wheel asks for glibc 2.39 because of a GPU profiler, which its rendezvous does not load.
 $(PEERS)/ready: $(INPUTS) tests/bench/peers/constraints.txt
 	@echo "setting up $(PEERS) (once)"
-	@$(PEERS_PYTHON) -m venv $(PEERS)
+	@test -x $(PEERS)/bin/pip || $(PEERS_PYTHON) -m venv $(PEERS)
 	@$(PEERS_PIP) $(TORCH_SPEC)
 	@$(PEERS_PIP) -e '.[server]' matplotlib trustme
 	@for peer in jaxlib python-etcd torchft; do $(PEERS_PIP) --use-pep517 --only-binary torchft $$peer \
