@@ -32,7 +32,7 @@ AGENT = {
     "rdzv.blocking:Client._ask_to_join": "the request and its reply",
     "rdzv.engine.engine:Engine._turn_once": "the request and its reply",
     "rdzv.torch.export:WorkerExport.publish": "the workers' token file",
-    "rdzv.torch.inprocess.pool:Pool.__init__": "the socket for elastic()",
+    "rdzv.torch.inprocess.agent.pool:Pool.__init__": "the socket for elastic()",
 }
 LONGEST = {
     "core.coordinator:Coordinator._finish": "a step of the core",

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from rdzv.torch import elastic
-from rdzv.torch.inprocess.link import UNWIND_S, Link, Stay
+from rdzv.torch.inprocess.worker.link import UNWIND_S, Link, Stay
 from tests.elastic import trainer
 from tests.elastic.trainer import PACE_S, start_children
 from tests.kit import roles
@@ -479,7 +479,7 @@ def _prepare_to_train(_: int) -> None:
 def uploads_after_a_step(**_: object) -> None:
     """SIGTERM sets a flag. Rank 1 then exits at once, so that torchrun stops rank 0."""
     # Only the timeout that the agent names may count, because the user can raise that.
-    vars(sys.modules["rdzv.torch.inprocess.link"])["SHUTDOWN_S"] = 0
+    vars(sys.modules["rdzv.torch.inprocess.worker.link"])["SHUTDOWN_S"] = 0
     signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     for world in elastic():

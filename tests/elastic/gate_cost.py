@@ -7,9 +7,9 @@ from typing import Any, cast
 
 import torch
 
-from rdzv.torch.inprocess.gate import StepGate
-from rdzv.torch.inprocess.link import Stay
-from rdzv.torch.inprocess.parts import Parts
+from rdzv.torch.inprocess.state.parts import Parts
+from rdzv.torch.inprocess.worker.gate import StepGate
+from rdzv.torch.inprocess.worker.link import Stay
 
 ROUNDS, STEPS = 5, 10
 

@@ -11,8 +11,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from rdzv.torch import elastic
-from rdzv.torch.inprocess.checkpoints import is_checkpoint_under_way
-from rdzv.torch.inprocess.link import main_frame
+from rdzv.torch.inprocess.patches.checkpoints import is_checkpoint_under_way
+from rdzv.torch.inprocess.worker.link import main_frame
 from tests.kit.roles import EVENTS, report
 from tests.kit.wait import TIMEOUT_S, until
 

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv.torch import elastic
-from rdzv.torch.inprocess.loaders import HURRIED_S
+from rdzv.torch.inprocess.patches.loaders import HURRIED_S
 from tests.kit.roles import EVENTS, report
 
 

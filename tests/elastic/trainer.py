@@ -150,7 +150,8 @@ def _stray(world: World, training: Training) -> None:
 
 def _obey(world: World, training: Training) -> None:
     """Carry out the test's command for this node."""
-    from rdzv.torch.inprocess import groups, packing
+    from rdzv.torch.inprocess.state import packing
+    from rdzv.torch.inprocess.worker import groups
 
     path = Path(f"{os.environ[EVENTS]}.do")
     if os.environ["LOCAL_RANK"] != "0" or not path.exists():
@@ -206,7 +207,7 @@ def _seed() -> int:
 
 def three_worlds(old_torch: bool) -> None:
     """Report how many groups are kept after each world."""
-    from rdzv.torch.inprocess import groups as module
+    from rdzv.torch.inprocess.worker import groups as module
 
     module.FREEING_CAN_DEADLOCK = old_torch
     link: Any = SimpleNamespace(closed=True)
@@ -219,7 +220,7 @@ def three_worlds(old_torch: bool) -> None:
 
 
 def _remove_the_guard() -> None:
-    from rdzv.torch.inprocess.gate import StepGate
+    from rdzv.torch.inprocess.worker.gate import StepGate
 
     StepGate._is_open = lambda self: True  # type: ignore[method-assign]
     StepGate._set_flag = lambda self, value: None  # type: ignore[method-assign]
@@ -347,7 +348,7 @@ def stateless(**_: object) -> None:
 
 def cut_off(**options: Any) -> None:
     """Run the role in CUT_OFF on a node whose connections are dropped, or else refused."""
-    from rdzv.torch.inprocess import groups
+    from rdzv.torch.inprocess.worker import groups
 
     def open_store(*_: object) -> None:
         if role is main:
@@ -448,7 +449,7 @@ def own_rate(**_: object) -> None:
 
 def other_format(**options: Any) -> None:
     """Act as a later version of rdzv."""
-    vars(sys.modules["rdzv.torch.inprocess.state"])["EXCHANGE_FORMAT"] += 1
+    vars(sys.modules["rdzv.torch.inprocess.worker.exchange"])["EXCHANGE_FORMAT"] += 1
     main(**options)
 
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from rdzv.torch.dist_store import RdzvStore
     from rdzv.torch.init_method import current_generation
-    from rdzv.torch.inprocess.loop import World, elastic
-    from rdzv.torch.inprocess.reconfigure import (
+    from rdzv.torch.inprocess.worker.loop import World, elastic
+    from rdzv.torch.inprocess.worker.reconfigure import (
         reconfigure_needed,
         reconfigure_store,
         rendezvous_reconfigure,
@@ -32,12 +32,12 @@ __all__ = [
 
 _HOMES = {
     "RdzvStore": "dist_store",
-    "World": "inprocess.loop",
+    "World": "inprocess.worker.loop",
     "current_generation": "init_method",
-    "elastic": "inprocess.loop",
-    "reconfigure_needed": "inprocess.reconfigure",
-    "reconfigure_store": "inprocess.reconfigure",
-    "rendezvous_reconfigure": "inprocess.reconfigure",
+    "elastic": "inprocess.worker.loop",
+    "reconfigure_needed": "inprocess.worker.reconfigure",
+    "reconfigure_store": "inprocess.worker.reconfigure",
+    "rendezvous_reconfigure": "inprocess.worker.reconfigure",
 }
 
 

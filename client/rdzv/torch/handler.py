@@ -45,9 +45,9 @@ from rdzv.torch.agent_store import AgentStore
 from rdzv.torch.allocation import find_allocation
 from rdzv.torch.export import WorkerExport
 from rdzv.torch.inprocess import channel
-from rdzv.torch.inprocess.joins import BackgroundJoin
-from rdzv.torch.inprocess.pool import Pool
-from rdzv.torch.inprocess.supervisor import Supervisor
+from rdzv.torch.inprocess.agent.joins import BackgroundJoin
+from rdzv.torch.inprocess.agent.pool import Pool
+from rdzv.torch.inprocess.agent.supervisor import Supervisor
 from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, shutdown_timeout_s
 from rdzv.torch.node import LEAVE_S, LOOPBACK, Node
 from rdzv.torch.port import ReservedPort

@@ -1,10 +1,13 @@
 """Elastic training: the workers keep running when nodes come and go.
 
-In torchrun's agent, `supervisor` joins each generation on behalf of the workers, using `joins`,
-`shapes`, `pool`, `retries`, `absence`, `departure` and `completion`. In each worker, `loop` yields
-the worlds: `link` follows the agent's orders, `groups` owns the process groups, `gate` guards the
-optimizer, and `state` brings all ranks to the same step. `warm_up`, `muting` and `sigterm` deal
-with the script's signal handlers. `channel` defines what the two sides say.
+    agent/      in torchrun: joins each generation on behalf of the workers
+    worker/     in the script: the loop, its process groups, and the optimizer's gate
+    checks/     warns of a script's mistakes
+    state/      reads, packs and loads models, optimizers and dicts
+    signals/    runs a script's handlers only when it has a state to save
+    patches/    adapts the parts of torch that expect a single world
+
+Agent and worker share only `channel`, which defines what they say, and the limits in `patience`.
 
 One order makes this safe: shut the gates, join, and only then abort. An aborted NCCL collective
 feeds garbage to its peers without an error. A generation forms only when all its nodes have joined,

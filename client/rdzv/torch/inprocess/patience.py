@@ -1,4 +1,4 @@
-"""How long a supervisor waits, and why."""
+"""How long agents and workers wait, how often they try, and why."""
 
 LEAVING_S = 20.0
 """A node waits this long for a step to end. Slurm and Kubernetes kill it 30 s after SIGTERM."""
@@ -18,6 +18,17 @@ COMPLETE_S = 300.0
 
 PROGRESS_STEPS = 10
 """A failure after this many steps is a new one. A fault of the script would show within fewer."""
+
+RETRIES_MAX = 6
+"""If collectives end this many worlds in a row, the fault will not go away."""
+
+NEWCOMER_RETRIES_MAX = 3
+"""A newcomer gives up sooner, in case it is the cause."""
+
+RETRY_DELAYS_S = {2: 5.0, 4: 8.0, 5: 16.0}
+"""The wait before a world, by the number of failed ones, if the last could not connect. Otherwise a
+name server's hiccup would use up all tries at once. A wait at either limit would help nobody.
+"""
 
 CHECK_S = 1.0
 """Losing the connection to the server wakes nobody, so waits that depend on it look this often."""

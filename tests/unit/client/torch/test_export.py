@@ -19,7 +19,7 @@ from rdzv.blocking import Client
 from rdzv.credentials import Credentials
 from rdzv.errors import GenerationEnded
 from rdzv.torch.export import WorkerExport
-from rdzv.torch.inprocess.connect import has_agent_moved_on, is_agent_gone
+from rdzv.torch.inprocess.worker.connect import has_agent_moved_on, is_agent_gone
 from rdzv.worker import WorkerEnvironment
 from rdzv_proto.auth import EVERYTHING, Token
 from rdzv_proto.messages import Fence, Join

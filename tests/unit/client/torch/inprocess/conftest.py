@@ -6,7 +6,7 @@ import pytest
 @pytest.fixture
 def watched_models(monkeypatch: pytest.MonkeyPatch) -> None:
     """Wrap torch's methods as a worker does, for one test."""
-    wrapping = pytest.importorskip("rdzv.torch.inprocess.wrapping")
+    wrapping = pytest.importorskip("rdzv.torch.inprocess.patches.wrapping")
     for kind, name in (
         (wrapping.DistributedDataParallel, "__init__"),
         (wrapping.Module, "load_state_dict"),

@@ -12,9 +12,9 @@ from unittest import mock
 
 import pytest
 
+from rdzv.torch.inprocess.agent.pool import STUCK_CHILDREN_MAX, Pool
 from rdzv.torch.inprocess.channel import new_socket
-from rdzv.torch.inprocess.link import Link
-from rdzv.torch.inprocess.pool import STUCK_CHILDREN_MAX, Pool
+from rdzv.torch.inprocess.worker.link import Link
 from tests.kit.wait import TIMEOUT_S
 
 
@@ -53,7 +53,7 @@ def test_an_agent_hangs_up_even_if_its_next_accept_fails() -> None:
 
 
 def test_an_agent_hangs_up_on_another_container(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rdzv.torch.inprocess.pool.own_peer", lambda _: 0)
+    monkeypatch.setattr("rdzv.torch.inprocess.agent.pool.own_peer", lambda _: 0)
     with closing(Pool()) as pool, new_socket() as sock:
         sock.settimeout(TIMEOUT_S)
         sock.connect(f"\0{pool.address}")

@@ -1,0 +1,63 @@
+"""Ends the workers that outstay their time once their node has had its last world."""
+
+import math
+from collections.abc import Callable
+
+from rdzv.torch.inprocess.agent.pool import Pool
+from rdzv.torch.inprocess.channel import Did
+from rdzv.torch.inprocess.patience import CHECK_S, STOPPING_S
+from rdzv.torch.launch import SHUTDOWN_S
+
+
+class Stopping:
+    """Does nothing until it is told why the workers stop.
+
+    Args:
+        warn: Logs a line.
+    """
+
+    def __init__(self, pool: Pool, warn: Callable[[str], None]) -> None:
+        self._pool, self._warn = pool, warn
+        self._signal_at = self._kill_at = self._kill_silent_at = math.inf
+        self._shutdown_until = -math.inf
+        self._may_save: Callable[[], bool] | None = None
+        """Set from a failure until the other workers have had their chance to save."""
+
+    def after_failure(
+        self, now: float, timeout_s: float, cleanup_s: float, may_save: Callable[[], bool]
+    ) -> None:
+        """Give the failed worker `cleanup_s`. `may_save` says that no other node has trained on."""
+        self._signal_at, self._kill_at = now + timeout_s, now + cleanup_s
+        self._shutdown_until, self._may_save = now + self._pool.shutdown_s, may_save
+
+    def after_silence(self, now: float) -> None:
+        """A worker that does not even answer is not saving, and needs no longer timeout."""
+        self._kill_silent_at = now + SHUTDOWN_S
+
+    def cancel(self) -> None:
+        self._signal_at = self._kill_at = self._kill_silent_at = math.inf
+
+    def act(self, now: float) -> float:
+        """Return when to call this again."""
+        if now >= self._signal_at:
+            self._pool.stop_the_rest()
+            self._signal_at = math.inf
+        if now >= self._kill_silent_at:
+            self._pool.kill(unless=Did.SHUT)
+            self._kill_silent_at = math.inf
+        if now >= self._kill_at:
+            self._kill(now)
+        return min(self._signal_at, self._kill_at, self._kill_silent_at)
+
+    def _kill(self, now: float) -> None:
+        pool = self._pool
+        if now < self._shutdown_until and any(worker.gone for worker in pool.workers):
+            self._kill_at = self._shutdown_until  # The others have had their signal.
+            return
+        self._warn("killing the workers, which have not exited since")
+        may_save, self._may_save = self._may_save, None
+        if may_save and may_save() and pool.kill_failed():  # That brings the others their signal.
+            self._signal_at, self._kill_at = now + CHECK_S, now + pool.shutdown_s + STOPPING_S
+        else:
+            pool.kill()
+            self._kill_at = math.inf

@@ -1,0 +1,1 @@
+"""Finds the mistakes of a script that show only when its world changes."""

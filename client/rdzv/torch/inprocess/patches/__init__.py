@@ -1,0 +1,1 @@
+"""Adapts the parts of torch which assume that a process has only one world."""

@@ -1,0 +1,1 @@
+"""Reads, packs and loads the objects that hold a training state. Begin with `parts`."""

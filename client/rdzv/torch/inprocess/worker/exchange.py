@@ -1,0 +1,321 @@
+"""Brings all ranks of a new world to the same training state.
+
+Each rank's state has a version, which grows with every step. The newest version that has all shards
+wins, and its holders send it to the ranks that need it.
+"""
+
+import contextlib
+import logging
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from copy import deepcopy
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch.distributed as dist
+from torch.optim.lr_scheduler import LRScheduler
+
+from rdzv.torch.inprocess.checks.forgotten import load_in_place
+from rdzv.torch.inprocess.checks.origin import Origin, check_origin, own_origin
+from rdzv.torch.inprocess.state.packing import Courier, Packed, is_equal, pack, unpack
+from rdzv.torch.inprocess.state.parts import Capture, Parts
+from rdzv.torch.inprocess.state.state_dicts import load_object, read_state
+
+log = logging.getLogger("rdzv")
+
+BUILT = 0
+"""The state as the script built or loaded it. It may differ from rank to rank."""
+OUTDATED = -1
+"""The job has gone on since, so its checkpoint may be newer."""
+TORN = -2
+"""A step or a load was interrupted."""
+
+EXCHANGE_FORMAT = 6
+"""Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
+that disagree on those abort each other. Only the first one, which compares this, never changes.
+"""
+
+
+class StateLostError(Exception):
+    """No rank can provide the state."""
+
+
+class Offer(NamedTuple):
+    """The shard that a rank has, and the one that it needs in this world."""
+
+    version: int
+    has: int
+    needs: int
+    by_hand: int = 0
+    """1 if it names its shard, as a stage of a pipeline does."""
+    checksum: int = 0
+    statistics: int = 0
+    """The checksum of its batch norms. If only they differ, only they are sent."""
+
+
+class Handover(NamedTuple):
+    """The version that all ranks get, and a rank that has it for each shard."""
+
+    version: int
+    sources: dict[int, int]
+
+    def receives(self, rank: int, offer: Offer) -> bool:
+        if self.version == BUILT:
+            return rank != self.sources[offer.needs]
+        return (offer.version, offer.has) != (self.version, offer.needs)
+
+    def sources_of_statistics(self, offers: Sequence[Offer]) -> list[int]:
+        """Return the sources of the ranks that need nothing but their batch norms."""
+        whole = (one for rank, one in enumerate(offers) if not self.receives(rank, one))
+        pairs = ((one, self.sources[one.needs]) for one in whole)
+        return sorted({rank for one, rank in pairs if one.statistics != offers[rank].statistics})
+
+
+def without_strays(offers: Sequence[Offer]) -> list[Offer]:
+    """Let the first holder of each version define it.
+
+    A script may change its weights between two steps, and the world may end before all ranks have.
+    """
+    first = {one[:2]: one.checksum for one in reversed(offers)}
+    return [one if one.checksum == first[one[:2]] else one._replace(version=TORN) for one in offers]
+
+
+def choose(offers: Sequence[Offer]) -> Handover | None:
+    """Return the newest complete state, if there is a usable one."""
+    needed = sorted({offer.needs for offer in offers})
+    for version in sorted({o.version for o in offers if o.version >= BUILT}, reverse=True):
+        holders: dict[int, int] = {}
+        for rank, offer in enumerate(offers):
+            if offer.version == version:
+                holders.setdefault(offer.has, rank)
+        if all(shard in holders for shard in needed):
+            return Handover(version, {shard: holders[shard] for shard in needed})
+    return None
+
+
+def has_all_stages(offers: Sequence[Offer]) -> bool:
+    """Return True if each stage of a pipeline has survived, at whatever step."""
+    has_all = {one.needs for one in offers} <= {one.has for one in offers if one.version > BUILT}
+    return has_all and any(one.by_hand for one in offers)
+
+
+def check_format(rows: Sequence[Sequence[int]]) -> None:
+    """Fail unless the newest state has our format. Each row is a format and a version."""
+    theirs, _ = max(rows, key=lambda row: row[1])
+    if theirs != EXCHANGE_FORMAT:
+        raise ValueError(
+            f"this worker's rdzv exchanges state in format {EXCHANGE_FORMAT}, and that of the job "
+            f"in format {theirs}. Install the same version of rdzv on all nodes. To upgrade an "
+            "elastic job, stop all its nodes and start them again"
+        )
+
+
+class _Saved(NamedTuple):
+    """The state of a scheduler, and the learning rates."""
+
+    state: Packed
+    rates: Packed
+
+
+class FirstSchedules:
+    """A load is repeated if the world ends meanwhile. It must not advance a scheduler twice."""
+
+    def __init__(self) -> None:
+        self._built: WeakKeyDictionary[LRScheduler, _Saved] = WeakKeyDictionary()
+
+    @contextlib.contextmanager
+    def rewound(self, parts: Parts) -> Iterator[None]:
+        """Give the schedulers and their rates the values that they had at the first call.
+
+        A `load` that leaves a scheduler alone may have skipped a checkpoint that it has read
+        before. That scheduler then gets its values back.
+        """
+        own = [one for one in parts.given if isinstance(one, LRScheduler)]
+        before = {one: _schedule(one, parts) for one in own if isinstance(one, Hashable)}
+        again = [one for one in before if one in self._built]
+        for one, schedule in before.items():
+            self._built.setdefault(one, schedule)
+        for one in again:
+            _set_schedule(one, parts, self._built[one])
+        rewound = {one: _schedule(one, parts) for one in again}
+        try:
+            yield
+        finally:
+            loaded = {one: _schedule(one, parts) for one in again}
+            for one in again:
+                _undo_rewind(one, parts, before[one], rewound[one], loaded[one])
+
+
+def _undo_rewind(
+    scheduler: LRScheduler, parts: Parts, before: _Saved, rewound: _Saved, loaded: _Saved
+) -> None:
+    if is_equal(loaded.state, rewound.state) and not is_equal(before.state, rewound.state):
+        rates = before.rates if is_equal(loaded.rates, rewound.rates) else loaded.rates
+        _set_schedule(scheduler, parts, _Saved(before.state, rates))
+        log.warning(
+            "rdzv: `load` was called again and did not set the %s, so that stays where the earlier "
+            "call left it. If that is wrong, let `load` set it each time",
+            type(scheduler).__name__,
+        )
+
+
+def _rated_groups(parts: Parts) -> list[dict[str, Any]]:
+    return [group for group in parts.param_groups() if "lr" in group]
+
+
+def _schedule(scheduler: LRScheduler, parts: Parts) -> _Saved:
+    rates = [group["lr"] for group in _rated_groups(parts)]
+    return deepcopy(_Saved(read_state(scheduler), pack(rates, "lr")))
+
+
+def _set_schedule(scheduler: LRScheduler, parts: Parts, schedule: _Saved) -> None:
+    state, rates = deepcopy(schedule)
+    load_object(scheduler, state, parts.given_dicts)
+    for group, rate in zip(_rated_groups(parts), unpack(rates, {}, to_gpu=True), strict=False):
+        group["lr"] = rate
+
+
+class TrainingState:
+    """This rank's state between two worlds."""
+
+    def __init__(self, courier: Courier) -> None:
+        self._courier = courier
+        self.version = BUILT
+        self.replicated_shard = ""
+        """It is empty for a whole model, and for a shard that no other rank has."""
+        self._own = self._origin = own_origin()
+        self._parts: Parts | None = None
+        self._capture: Capture | None = None
+        self._rebuilt = False
+        self._as_built = True
+        """No step and no other rank's state has come since the script built or loaded its own."""
+        self.has_begun = False
+        """The objects have been in a world. Without a checkpoint, `load` may reset only a part."""
+        self._schedules = FirstSchedules()
+
+    def put_aside(self, steps: int | None) -> None:
+        """Keep the state of a world that has ended with this progress, or in a torn step."""
+        if self._parts is not None:
+            self.version = TORN if steps is None else self.version + steps
+            self._as_built &= steps == 0
+            capture = self._parts.capture_apart if self._rebuilt else self._parts.capture
+            self._capture, self._parts = capture(), None
+
+    def release(self) -> None:
+        """Forget the script's objects for good."""
+        self._parts = self._capture = None
+
+    def restore(self, parts: Parts, load: Callable[[], object] | None, *, rebuilt: bool) -> str:
+        """Fill `parts`, and return where the state came from. `rebuilt` objects are new ones."""
+        check_format(self._courier.gather((EXCHANGE_FORMAT, self.version)))
+        self._rebuilt = rebuilt
+        if self.version == OUTDATED and load is not None and not self.has_begun:
+            self.version = BUILT  # A spare's objects are as good as new.
+        if self._capture is None:
+            self._capture = parts.capture()
+        offers = self._gather(self._capture.shard, parts)
+        newest = max(offer.version for offer in offers)
+        handover = choose(offers)
+        live = handover is not None and handover.version > BUILT
+        if not live and has_all_stages(offers) and dist.get_rank() == 0:
+            log.warning(
+                "rdzv: all stages have survived, but they stopped at different steps and make no "
+                "model. Call dist.barrier() between the backward pass and optimizer.step()"
+            )
+        if not live and load is not None:
+            if not rebuilt and any(one.version == OUTDATED for one in offers):
+                raise StateLostError
+            # Without a checkpoint, `load` may do nothing. It then cannot mend torn objects.
+            after = TORN if self.version == TORN and not rebuilt else BUILT
+            self.version, self._capture = TORN, None
+            with contextlib.nullcontext() if self.has_begun else self._schedules.rewound(parts):
+                load_in_place(load, parts)
+            parts.note_load()
+            self._origin, self._as_built = self._own, True
+            self._capture, self.version, rebuilt = parts.capture(), after, False
+            offers = self._gather(parts.shard, parts)
+            handover = choose(offers)
+        if handover is None:
+            raise StateLostError
+        received = self._hand_over(parts, offers, handover, rebuilt)
+        # A version must never name two different states.
+        self.version = newest if live and handover.version == newest else max(newest, BUILT) + 1
+        self._parts, self.has_begun = parts, True
+        holders = [one.needs for one in offers].count(shard := parts.shard)
+        self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
+        return ("peer" if received else "memory") if live else "checkpoint"
+
+    def _gather(self, has: int, parts: Parts) -> list[Offer]:
+        assert self._capture is not None, "an offer without this rank's state"
+        compares = self.version > BUILT and dist.get_world_size() > 1
+        values = self._capture.without_statistics(), [Packed(b"", self._capture.statistics)]
+        checksums = map(self._courier.checksum, values) if compares else ()
+        mine = Offer(self.version, has, parts.shard, int(parts.split_by_hand), *checksums)
+        return without_strays([Offer(*row) for row in self._courier.gather(mine)])
+
+    def _hand_over(
+        self, parts: Parts, offers: list[Offer], handover: Handover, rebuilt: bool
+    ) -> bool:
+        assert self._capture is not None, "a handover without this rank's state"
+        me = dist.get_rank()
+        _, weights, rest, statistics = self._capture
+        wanted = {one.needs for rank, one in enumerate(offers) if handover.receives(rank, one)}
+        receives = handover.receives(me, offers[me])
+        mine = handover.sources[offers[me].needs]
+        sources = [handover.sources[shard] for shard in sorted(wanted)]
+        weights = self._broadcast(weights, sources, mine if receives else None)
+        sources = handover.sources_of_statistics(offers)
+        (sent,) = self._broadcast([Packed(b"", statistics)], sources, None if receives else mine)
+        sources = list(handover.sources.values())
+        if not any(one.by_hand for one in offers):  # A stage has its own settings and averages.
+            sources = [mine := min(sources)]
+        *rest, origin = self._broadcast([*rest, pack(self._origin, "origin")], sources, mine)
+        if (found := Origin(*unpack(origin, {}, to_gpu=False))) != self._origin:
+            check_origin(self._own, found)
+            self._origin = found
+        if handover.version == BUILT:
+            self._compare_built(parts, handover, mine, rest)
+        self._as_built &= self.version == handover.version and not rebuilt
+        self._capture, self.version = None, TORN
+        if sent.tensors is not statistics:
+            for own, theirs in zip(statistics, sent.tensors, strict=True):
+                own.copy_(theirs)
+        if receives or rebuilt:
+            loaded_steps = parts.steps_taken() if handover.version == BUILT else 0
+            parts.load_weights(weights)
+            if loaded_steps and loaded_steps > parts.steps_taken():
+                log.warning(
+                    "rdzv: rank %d had loaded a later checkpoint than rank %d, and goes on with "
+                    "the state of that rank. All nodes must see the same checkpoints", me, mine,
+                )  # fmt: skip
+        parts.load_rest(rest, as_built=self._as_built)
+        return receives
+
+    def _compare_built(
+        self, parts: Parts, handover: Handover, source: int, rest: list[Packed]
+    ) -> None:
+        """Find out in what the ranks' scripts have built or loaded different things."""
+        holders = handover.sources.values()
+        shares = len(holders) > 1 and not parts.split_by_hand and dist.get_rank() in holders
+        unsharded = self._courier.checksum([Packed(b"", parts.unsharded())]) if shares else 0
+        rows = self._courier.gather((source, parts.differences(rest), unsharded))
+        for bits in {bits for theirs, bits, _ in rows if theirs == source}:
+            parts.note_differences(bits)
+        if len({checksum for *_, checksum in rows} - {0}) > 1 and dist.get_rank() == 0:
+            log.warning(
+                "rdzv: the model has buffers or weights that are not sharded, and they differ "
+                "between its shards. A checkpoint keeps only one rank's. If they are random, call "
+                "torch.manual_seed with one seed on all ranks before you build the model. If they "
+                "are meant to differ, pass shard= to world.restore()"
+            )
+
+    def _broadcast(self, own: list[Packed], sources: list[int], keep: int | None) -> list[Packed]:
+        """Let each source send its values. Return those of `keep`, or else this rank's own."""
+        kept = own
+        for source in sources:
+            if source == dist.get_rank():
+                self._courier.send(own)
+            elif source == keep:
+                kept = self._courier.receive(source, keep=True)
+            else:
+                self._courier.receive(source, keep=False)
+        return kept

@@ -1,0 +1,43 @@
+"""Prepares a worker as soon as its script imports `elastic`.
+
+A script may load its data for minutes before it reaches the loop, and wrap its model meanwhile.
+"""
+
+import functools
+import multiprocessing.util
+import os
+
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from rdzv import worker
+from rdzv.torch.inprocess import channel
+from rdzv.torch.inprocess.patches.compiled import watch_compiler
+from rdzv.torch.inprocess.patches.wrapping import watch_models
+from rdzv.torch.inprocess.signals.warm_up import guard_handlers
+
+inherited_groups: list[dist.ProcessGroup] = []
+"""A fork has copied these groups without their threads. To destroy one would hang."""
+
+
+@functools.cache
+def prepare() -> None:
+    """Prepare this process, and the workers that it may fork. Only the first call has an effect."""
+    _watch_script()
+    multiprocessing.util.register_after_fork(prepare, _prepare_child)
+
+
+def _watch_script() -> None:
+    if os.environ.get(channel.VARIABLE):
+        guard_handlers()
+        watch_compiler()
+        watch_models()
+
+
+def _prepare_child(_: object) -> None:
+    """A launcher that forks its workers has imported `elastic` before they had an agent."""
+    parent = multiprocessing.parent_process()
+    in_agent = os.environ.get(worker.TOKEN_LINK, "")  # This path names the agent's process.
+    if parent is not None and in_agent.startswith(f"/proc/{parent.pid}/"):
+        inherited_groups.extend(c10d._world.pg_map)
+        _watch_script()

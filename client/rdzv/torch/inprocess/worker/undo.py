@@ -1,0 +1,190 @@
+"""Undoes what an unfinished iteration or evaluation has done to a model."""
+
+import contextlib
+import traceback
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+
+import torch
+
+from rdzv.torch.inprocess.state.parts import (
+    STATISTICS,
+    Parts,
+    first_values,
+    is_readable,
+    set_modes,
+    storages,
+)
+
+SAMPLE_VALUES = 256
+"""A swap changes nearly all weights, so a few of them show it."""
+
+FORWARD_BUFFERS = {*STATISTICS, "_u", "_v", "weight_u", "weight_v"}
+"""torch's batch and spectral norms update these in the forward pass, which is repeated."""
+
+_EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
+_REDUCTIONS = ("all_reduce", "all_reduce_coalesced", "reduce")
+
+
+class Witness:
+    """A few values of one weight, which show if a model has got other weights."""
+
+    def __init__(
+        self, modules: Sequence[torch.nn.Module], trained: Iterable[torch.Tensor] = ()
+    ) -> None:
+        optimized = set(trained)
+        inner = [one for module in modules for one in module.modules()]
+        # The first row of an embedding is often that for padding, which never changes.
+        tables = {one._parameters.get("weight") for one in inner if isinstance(one, _EMBEDDINGS)}
+        self.weight = max(
+            (w for one in inner for w in one._parameters.values() if w is not None),
+            key=lambda w: (
+                is_readable(w),
+                w.requires_grad,
+                w in optimized,
+                w not in tables,
+                w.numel(),
+            ),
+            default=torch.empty(0),
+        )
+        self.sample = self.read()
+
+    def read(self) -> torch.Tensor:
+        if not is_readable(self.weight):
+            return torch.empty(0)
+        return first_values(self.weight, SAMPLE_VALUES).clone()
+
+    def note(self) -> None:
+        self.sample = self.read()
+
+    def changed(self) -> bool:
+        now = self.read()
+        if now.shape != self.sample.shape:
+            return False
+        return not (_same(now, self.sample.to(now)) | (now == 0)).all()  # Pruning is no swap.
+
+
+class Buffers:
+    """The buffers as of the last step. A forward pass changes them, and DDP broadcasts them."""
+
+    def __init__(self, modules: Sequence[torch.nn.Module], witness: Witness) -> None:
+        self._witness = witness
+        self._owners = [inner for module in modules for inner in module.modules() if inner._buffers]
+        self._good: dict[torch.Tensor, torch.Tensor] = {}
+        self._next: dict[torch.Tensor, torch.Tensor] = {}
+        self._loaded: dict[torch.Tensor, tuple[torch.Tensor, Witness]] = {}
+        """The buffers that were loaded since, each with a witness of its module before that."""
+        self.copy()
+        self.commit()
+
+    @torch.no_grad()
+    def copy(self) -> None:
+        found = (one for owner in self._owners for one in owner._buffers.values())
+        old, self._next = self._next, {}
+        for one in found:
+            if type(one) is torch.Tensor and not one.is_inference() and one.layout is torch.strided:
+                fits = one in old and old[one].shape == one.shape
+                self._next[one] = old[one] if fits else torch.empty_like(one)
+        for dtype in {one.dtype for one in self._next}:  # Each type takes one kernel.
+            same = [one for one in self._next if one.dtype is dtype]
+            torch._foreach_copy_([self._next[one] for one in same], same)
+
+    def commit(self) -> None:
+        self._good, self._next, self._loaded = self._next, self._good, {}
+
+    @contextlib.contextmanager
+    def loading(self, module: torch.nn.Module) -> Iterator[None]:
+        inner = list(module.modules())
+        buffers = [b for one in inner for b in one._buffers.values() if b in self._good]
+        witness = self._witness
+        if buffers and not any(w is witness.weight for m in inner for w in m._parameters.values()):
+            witness = Witness([module])  # A part, such as a target network, or a second model.
+        yield
+        for one in buffers:
+            _, first = self._loaded.get(one, (one, witness))
+            self._loaded[one] = one.detach().clone(), first
+
+    @torch.no_grad()
+    def roll_back(self) -> set[str]:
+        """Return the names of the buffers that lost a change which the script may not repeat.
+
+        A script may have gone back to its best model. Those weights need their own buffers.
+        """
+        witnesses = {one for _, one in self._loaded.values()}
+        changed = {one for one in witnesses if one.changed() or self._witness.changed()}
+        kept = {one: copy for one, (copy, witness) in self._loaded.items() if witness in changed}
+        undone = set()
+        for one, copy in (self._good | kept).items():
+            if one.shape == copy.shape and not (torch.equal(one, copy) or _same(one, copy).all()):
+                one.copy_(copy)
+                undone.add(one)
+        return {
+            f"{type(owner).__name__}.{name}"
+            for owner in self._owners
+            for name, one in owner._buffers.items()
+            if one in undone and name not in FORWARD_BUFFERS
+        }
+
+
+class Modes:
+    """Undoes an interrupted evaluation, as far as that is possible."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._modules = parts.all_modules
+        self._modes = [one.training for one in self._modules]
+        self._recent: deque[list[bool]] = deque(maxlen=max(1, len(parts.optimizers)))
+        """The modes at the steps of the last iteration."""
+        self._trained = parts.trained_modules()
+        self.witness = Witness(self._trained, parts.trained_parameters())
+        self._wraps_step = parts.wraps_step
+        self._between: tuple[torch.Tensor, torch.Tensor] | None = None
+        """The samples after the last step but one, and before the last."""
+
+    def note_start(self) -> None:
+        """Keep a mode that the script trains in, such as that of a frozen batch norm."""
+        self._between = self.witness.sample, self.witness.read()
+        self._recent.append([one.training for one in self._modules])
+        if self._recent[-1] != self._modes and len(self._recent) == self._recent.maxlen:
+            for at, seen in enumerate(zip(*self._recent, strict=True)):
+                if len(set(seen)) == 1:
+                    self._modes[at] = seen[0]
+
+    def note_step(self) -> None:
+        self.witness.note()
+
+    def roll_back(self) -> bool:
+        """Return True if an evaluation was under way."""
+        evaluating = [one for one in self._trained if not one.training]
+        set_modes(self._modules, self._modes)
+        return any(one.training for one in evaluating)
+
+    def swapped(self) -> bool:
+        """Return True if other weights, such as an average, were put in after the last step."""
+        if self._between is not None and not _same(*self._between).all():
+            return False  # This script changes the weights after each step, as clipping does.
+        return not self._wraps_step and self.witness.changed()
+
+
+def _same(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:
+    """A model that has diverged has not changed for that."""
+    if one.shape != other.shape or one.is_quantized:
+        return torch.tensor(False)
+    return (one == other) | (one.isnan() & other.isnan())
+
+
+def has_torn(error: BaseException, weights: Iterable[torch.Tensor]) -> bool:
+    """Return True if the error, or its cause, has cut short a reduction in one of these weights.
+
+    A part of that weight may then hold a sum, and nobody has kept the old values.
+    """
+    reduced = storages(_reduced_in_place(error))
+    return bool(reduced) and not reduced.isdisjoint(storages(weights))
+
+
+def _reduced_in_place(error: BaseException | None) -> Iterator[object]:
+    while error is not None:
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            code = frame.f_code
+            if code.co_filename.endswith("/distributed_c10d.py") and code.co_name in _REDUCTIONS:
+                yield from frame.f_locals.get("tensors", [frame.f_locals.get("tensor")])
+        error = error.__context__

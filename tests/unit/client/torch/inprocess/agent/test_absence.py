@@ -1,0 +1,204 @@
+"""When a node's state counts as outdated."""
+
+import copy
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from rdzv.torch.inprocess.agent import absence as module
+from rdzv.torch.inprocess.agent.absence import Absence
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.limits import REJOIN_S
+from rdzv_proto.messages import Error, Fence
+
+pytestmark = pytest.mark.torch
+
+LAST: Any = SimpleNamespace(number=5, fence=Fence(1, 5), world_size=2)
+ENGINE: Any = SimpleNamespace(
+    lease_s=10.0, away_s=0.0, connected=False, welcome=SimpleNamespace(epoch=1)
+)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    found = SimpleNamespace(now=0.0)
+    found.monotonic = lambda: found.now
+    monkeypatch.setattr(module, "time", found)
+    return found
+
+
+@pytest.mark.parametrize("idle_ms", [None, 0])
+@pytest.mark.parametrize(("ahead", "outdated"), [(-1, False), (1, False), (2, True)])
+def test_s39_only_a_missed_generation_makes_the_state_outdated(
+    idle_ms: int | None, ahead: int, outdated: bool
+) -> None:
+    joined: Any = SimpleNamespace(fence=Fence(1, 5 + ahead), idle_ms=idle_ms, previous=None)
+    assert Absence(ENGINE).has_missed_a_world(LAST, joined) is outdated
+
+
+@pytest.mark.parametrize(
+    ("nap_s", "number", "outdated"), [(60, 2, True), (60, 1, False), (1, 2, False), (1, 9, False)]
+)
+def test_s39_a_suspended_node_is_outdated_in_a_job_that_began_again_without_it(
+    clock: SimpleNamespace, nap_s: float, number: int, outdated: bool
+) -> None:
+    engine = copy.copy(ENGINE)
+    absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=2)
+    with absence.napping():
+        clock.now += nap_s
+    joined: Any = SimpleNamespace(fence=Fence(2, number), previous=None)
+    assert absence.has_missed_a_world(LAST, joined) is outdated
+
+
+@pytest.mark.parametrize(
+    ("first_epoch", "fence", "outdated"),
+    [(1, (2, 6), False), (1, (2, 7), True), (2, (2, 6), True), (0, (0, 6), True)],
+)
+def test_a_suspended_job_keeps_its_state_if_a_restarted_server_has_only_forgotten_it(
+    clock: SimpleNamespace, first_epoch: int, fence: tuple[int, int], outdated: bool
+) -> None:
+    engine: Any = SimpleNamespace(
+        lease_s=10.0, away_s=0.0, connected=False, welcome=SimpleNamespace(epoch=1)
+    )
+    absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=first_epoch)
+    with absence.napping():
+        clock.now += 60
+    joined: Any = SimpleNamespace(fence=Fence(*fence), previous=None)
+    assert absence.has_missed_a_world(LAST, joined) is outdated
+
+
+@pytest.mark.parametrize(("number", "outdated"), [(6, False), (7, True)])
+def test_s39_a_missed_generation_counts_also_after_a_restart_of_the_server(
+    number: int, outdated: bool
+) -> None:
+    engine: Any = SimpleNamespace(connected=False, welcome=SimpleNamespace(epoch=1))
+    joined: Any = SimpleNamespace(fence=Fence(2, number), previous=None)
+    assert Absence(engine).has_missed_a_world(LAST, joined) is outdated
+
+
+def test_a_job_keeps_its_state_if_the_server_goes_back_to_an_earlier_state_of_its_own() -> None:
+    engine: Any = SimpleNamespace(connected=False, welcome=SimpleNamespace(epoch=0))
+    absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=1)
+    absence.end()
+    engine.welcome = SimpleNamespace(epoch=0)
+    joined: Any = SimpleNamespace(fence=Fence(2, 40), previous=None)
+    assert not absence.has_missed_a_world(LAST, joined)
+
+
+@pytest.mark.parametrize(
+    ("first_epoch", "previous", "outdated"),
+    [(0, (0, 39), False), (0, (1, 5), False), (0, (2, 39), True), (2, (2, 39), False)],
+)
+def test_s39_the_servers_last_generation_decides_unless_it_has_lost_its_state(
+    first_epoch: int, previous: tuple[int, int], outdated: bool
+) -> None:
+    engine: Any = SimpleNamespace(connected=False, welcome=SimpleNamespace(epoch=0))
+    absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=first_epoch)
+    joined: Any = SimpleNamespace(fence=Fence(2, 40), previous=Fence(*previous))
+    assert absence.has_missed_a_world(LAST, joined) is outdated
+
+
+def test_s39_the_only_node_of_a_world_is_left_behind_by_a_suspension_but_not_by_an_outage(
+    clock: SimpleNamespace,
+) -> None:
+    alone: Any = SimpleNamespace(number=5, fence=Fence(1, 5), world_size=1)
+    cut_off: Any = SimpleNamespace(lease_s=10.0, away_s=60.0, welcome=None)
+    absence = Absence(cut_off)
+    assert absence.is_left_behind(LAST, None, 60.0)
+    assert not absence.is_left_behind(alone, None, 60.0)
+    with absence.napping():
+        clock.now += 60
+    assert absence.is_left_behind(alone, None, 0.0)
+
+
+def test_s39_a_suspension_counts_before_the_nap_ends_and_until_the_next_world(
+    clock: SimpleNamespace,
+) -> None:
+    absence = Absence(ENGINE)
+    with absence.napping():
+        assert not absence.is_left_behind(LAST, None, 0.0)
+        clock.now += 60
+        assert absence.is_left_behind(LAST, None, 0.0)
+    assert absence.is_left_behind(LAST, None, 0.0)
+    absence.end()
+    assert not absence.is_left_behind(LAST, None, 0.0)
+
+
+def test_s39_only_an_unbroken_session_rules_out_that_the_job_went_on() -> None:
+    engine: Any = SimpleNamespace(connected=True, welcome=SimpleNamespace(epoch=1, session=7))
+    absence = Absence(engine)
+    seen = [absence.in_touch]
+    engine.connected = False
+    seen.append(absence.in_touch)
+    engine.connected, engine.welcome.session = True, 8
+    seen.append(absence.in_touch)
+    absence.end()
+    assert [*seen, absence.in_touch] == [True, False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("away_s", "nodes", "is_behind"), [(31, 2, True), (29, 2, False), (31, 1, False)]
+)
+def test_s39_long_local_work_is_outdated_if_the_server_was_lost_a_lease_before_the_stop(
+    away_s: float, nodes: int, is_behind: bool
+) -> None:
+    engine: Any = SimpleNamespace(lease_s=10.0, away_s=away_s, welcome=None)
+    own: Any = SimpleNamespace(world_size=nodes)
+    assert Absence(engine).is_left_behind(own, None, 0.0, is_idle=True) is is_behind
+    assert not Absence(engine).is_left_behind(own, None, 0.0, is_idle=False)
+
+
+def test_each_outage_is_seen_once_even_if_the_connection_between_two_was_missed(
+    clock: SimpleNamespace,
+) -> None:
+    engine: Any = SimpleNamespace(connected=True, away_s=0.0, welcome=None)
+    absence, seen = Absence(engine), []
+    for engine.away_s in (0.0, 0.5, 1.5, 0.2, 1.2, 0.0):
+        clock.now += 1
+        engine.connected = not engine.away_s
+        seen.append(absence.sees_new_outage())
+    assert seen == [False, True, False, True, False, False]
+
+
+@pytest.mark.parametrize(("ended", "is_behind"), [("rejoined", True), ("lost", False)])
+def test_s39_a_node_that_cannot_join_in_time_is_left_behind_if_another_has_survived(
+    clock: SimpleNamespace, ended: str, is_behind: bool
+) -> None:
+    own: Any = SimpleNamespace(world_size=2, ended=SimpleNamespace(kind=ended))
+    absence = Absence(ENGINE)
+    absence.hold_join(held=True)
+    assert not absence.is_left_behind(own, None, 0.0)
+    clock.now += REJOIN_S + 1
+    assert absence.is_left_behind(own, None, 0.0) is is_behind
+    absence.hold_join(held=False)
+    assert not absence.is_left_behind(own, None, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("code", "epoch", "session", "away_s", "is_behind"),
+    [
+        (ErrorCode.POLICY_MISMATCH, 2, 1, 30, True),
+        (ErrorCode.RUN_CLOSED, 1, 2, 30, True),
+        (ErrorCode.RUN_CLOSED, 1, 1, 30, False),
+        (ErrorCode.JOIN_TIMEOUT, 1, 2, 30, True),
+        (ErrorCode.JOIN_TIMEOUT, 2, 2, 30, False),
+        (None, 1, 2, 30, True),
+        (None, 1, 2, 2, False),
+    ],
+)
+def test_s39_a_node_without_a_new_world_is_left_behind_if_the_job_could_go_on_without_it(
+    code: ErrorCode | None, epoch: int, session: int, away_s: float, is_behind: bool
+) -> None:
+    engine: Any = SimpleNamespace(lease_s=10.0, away_s=0.0, connected=True)
+    engine.welcome = SimpleNamespace(epoch=1, session=1)
+    absence, engine.away_s = Absence(engine), away_s
+    with absence.napping():
+        engine.welcome, engine.away_s = SimpleNamespace(epoch=epoch, session=session), 0.0
+    reply = None if code is None else Error(code=code, message="no")
+    assert absence.is_left_behind(LAST, reply, 0.0) is is_behind
+
+
+def test_s39_a_generation_that_has_never_begun_was_not_missed() -> None:
+    joined: Any = SimpleNamespace(fence=Fence(1, 7), previous=LAST.fence)
+    assert not Absence(ENGINE).has_missed_a_world(LAST, joined)

@@ -1,0 +1,48 @@
+"""When the workers of a node that cannot go on are killed."""
+
+import math
+from unittest.mock import Mock
+
+import pytest
+
+from rdzv.torch.inprocess.agent.stopping import Stopping
+from rdzv.torch.inprocess.channel import Did
+
+pytestmark = pytest.mark.torch
+
+
+def pool_with(*, gone: bool) -> Mock:
+    return Mock(shutdown_s=120, workers=[Mock(gone=gone), Mock(gone=False)])
+
+
+@pytest.mark.parametrize(("gone", "killed_at"), [(False, 30), (True, 120)])
+def test_workers_have_the_shutdown_timeout_once_one_has_exited(gone: bool, killed_at: int) -> None:
+    stopping = Stopping(pool := pool_with(gone=gone), Mock())
+    stopping.after_failure(0, 30, 30, lambda: False)
+    now = 0.0
+    while (due := stopping.act(now)) < math.inf:
+        assert not pool.kill.called
+        now = due
+    assert (now, pool.kill.call_count) == (killed_at, 1)
+
+
+@pytest.mark.parametrize("is_in_touch", [True, False])
+def test_the_siblings_of_a_lingering_worker_save_only_if_no_node_can_have_trained_on(
+    is_in_touch: bool,
+) -> None:
+    stopping, touch = Stopping(pool := pool_with(gone=False), Mock()), [True]
+    stopping.after_failure(0, 30, 600, lambda: touch[0])
+    stopping.act(30)
+    touch[0] = is_in_touch
+    stopping.act(600)
+    assert (pool.kill_failed.called, pool.kill.called) == (is_in_touch, not is_in_touch)
+    stopping.act(725)
+    pool.kill.assert_called_once_with()
+
+
+def test_a_worker_that_does_not_answer_gets_no_longer_shutdown_timeout() -> None:
+    stopping = Stopping(pool := pool_with(gone=False), Mock())
+    stopping.after_silence(0)
+    assert stopping.act(0) == 30
+    stopping.act(30)
+    pool.kill.assert_called_once_with(unless=Did.SHUT)

@@ -1,0 +1,131 @@
+"""The choice of the state that a new world begins with."""
+
+from unittest.mock import Mock
+
+import pytest
+import torch
+import torch._dynamo  # The first optimizer would import it, which sets a variable.
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rdzv.torch.inprocess.checks.origin import own_origin
+from rdzv.torch.inprocess.state.packing import pack
+from rdzv.torch.inprocess.state.parts import Parts
+from rdzv.torch.inprocess.worker import exchange
+from rdzv.torch.inprocess.worker.exchange import BUILT, OUTDATED, TORN, Handover, Offer, choose
+
+pytestmark = pytest.mark.torch
+
+SHARDS = st.integers(0, 2)
+
+
+@given(st.lists(st.builds(Offer, st.integers(TORN, 3), SHARDS, SHARDS), min_size=1, max_size=8))
+def test_s39_the_newest_complete_version_wins(offers: list[Offer]) -> None:
+    held = {(one.version, one.has) for one in offers}
+    complete = [v for v in range(BUILT, 4) if all((v, one.needs) in held for one in offers)]
+    handover = choose(offers)
+    assert (None if handover is None else handover.version) == max(complete, default=None)
+    for rank, offer in enumerate(offers):
+        if handover is not None:
+            origin = handover.sources[offer.needs] if handover.receives(rank, offer) else rank
+            assert offers[origin][:2] == (handover.version, offer.needs)
+
+
+def test_only_ranks_that_are_behind_receive() -> None:
+    offers = [Offer(version, 0, 0) for version in (OUTDATED, 6, 7, 7)]
+    handover = choose(offers)
+    assert handover == Handover(7, {0: 2})
+    assert [handover.receives(*one) for one in enumerate(offers)] == [True, True, False, False]
+
+
+def test_ranks_that_have_only_built_their_state_all_take_that_of_one() -> None:
+    handover = Handover(BUILT, {0: 0})
+    assert [handover.receives(rank, Offer(BUILT, 0, 0)) for rank in (0, 1)] == [False, True]
+
+
+def test_statistics_are_sent_alone_only_to_a_replica_that_has_the_rest() -> None:
+    offers = [
+        Offer(version, shard, shard, statistics=statistics)
+        for version, shard, statistics in ((7, 0, 1), (7, 1, 2), (7, 0, 1), (7, 1, 3), (6, 0, 4))
+    ]
+    assert Handover(7, {0: 0, 1: 1}).sources_of_statistics(offers) == [1]
+
+
+@pytest.mark.parametrize(("own_steps", "warns"), [(0, False), (2, False), (3, True)])
+def test_a_rank_warns_if_it_gives_up_a_later_checkpoint(
+    monkeypatch: pytest.MonkeyPatch, own_steps: int, warns: bool
+) -> None:
+    def loaded(steps: int) -> Parts:
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.Adam(model.parameters())
+        for _ in range(steps):
+            model(torch.ones(1)).backward()
+            optimizer.step()
+        return Parts((model, optimizer))
+
+    monkeypatch.setattr(exchange, "dist", Mock(get_rank=lambda: 1, get_world_size=lambda: 2))
+    monkeypatch.setattr(exchange, "log", log := Mock())
+    sent = loaded(2).capture()
+    origin = pack(own_origin(), "origin")
+    courier = Mock(gather=lambda row: [list(row)] * 2)
+    courier.receive.side_effect = [sent.weights, [*sent.rest, origin]]
+    exchange.TrainingState(courier).restore(loaded(own_steps), None, rebuilt=False)
+    assert log.warning.called is warns
+
+
+@pytest.fixture
+def courier(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """It serves a world of one rank."""
+    monkeypatch.setattr(exchange, "dist", Mock(get_rank=lambda: 0, get_world_size=lambda: 1))
+    return Mock(gather=lambda row: [list(row)])
+
+
+@pytest.mark.parametrize("rebuilt", [False, True])
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_s39_outdated_objects_are_not_the_source_of_a_checkpoint(
+    courier: Mock, has_trained: bool, rebuilt: bool
+) -> None:
+    own, load, parts = exchange.TrainingState(courier), Mock(), Parts(({"step": 0},))
+    if has_trained:
+        own.restore(parts, load, rebuilt=rebuilt)
+        own.put_aside(5)
+    own.version = OUTDATED
+    if rebuilt or not has_trained:
+        assert own.restore(parts, load, rebuilt=rebuilt) == "checkpoint"
+    else:
+        with pytest.raises(exchange.StateLostError):
+            own.restore(parts, load, rebuilt=rebuilt)
+        load.assert_called_once()
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
+@pytest.mark.parametrize("rebuilt", [False, True])
+@pytest.mark.parametrize("again", ["loads", "skips", "sets the rate"])
+def test_a_repeated_load_advances_a_scheduler_exactly_once(
+    courier: Mock, rebuilt: bool, again: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
+    own, gather = exchange.TrainingState(courier), courier.gather
+
+    def load_until_the_world_ends() -> None:
+        scheduler.step()
+        courier.gather = Mock(side_effect=ConnectionError)
+
+    with pytest.raises(ConnectionError):
+        own.restore(
+            Parts((model, optimizer, scheduler)), load_until_the_world_ends, rebuilt=rebuilt
+        )
+    courier.gather = gather
+    rate = 0.25 if again == "sets the rate" else 0.5
+
+    def load() -> None:
+        if again == "loads":
+            scheduler.step()
+        elif again == "sets the rate":
+            optimizer.param_groups[0]["lr"] = rate
+
+    own.restore(Parts((model, optimizer, scheduler)), load, rebuilt=rebuilt)
+    assert (scheduler.last_epoch, optimizer.param_groups[0]["lr"]) == (1, rate)
+    assert ("did not set the ExponentialLR" in caplog.text) == (again != "loads")

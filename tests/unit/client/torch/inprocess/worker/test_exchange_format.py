@@ -1,0 +1,111 @@
+"""Builds that begin a world with different collectives must have different format numbers."""
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import torch
+import torch._dynamo  # The first optimizer would import it, which sets a variable.
+
+from rdzv.torch.inprocess.checks import resuming
+from rdzv.torch.inprocess.checks.origin import Origin
+from rdzv.torch.inprocess.state import caches, packing
+from rdzv.torch.inprocess.state.packing import Courier, Packed
+from rdzv.torch.inprocess.state.parts import Parts
+from rdzv.torch.inprocess.worker import exchange, gate
+
+pytestmark = pytest.mark.torch
+
+FORMATS: dict[int, dict[str, Any]] = {
+    1: {
+        "calls": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 3, send [1]",
+        "fields": ["version has needs by_hand checksum statistics", "script text arguments"],
+        "broadcasts": [8, 106, 8],
+        "checksum": 28227826753688004,
+        "chunk": 64 * 1024 * 1024,
+    },
+    2: {
+        "calls": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 3, send [1]",
+        "fields": ["version has needs by_hand checksum statistics", "script text arguments"],
+        "broadcasts": [8, 106, 8],
+        "checksum": 28227826753688004,
+        "chunk": 64 * 1024 * 1024,
+        "parameters": ([], [True, True], [], [], [True], [[0, 1]]),
+    },
+    3: {
+        "calls": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 3, send [1]",
+        "at the start": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 2",
+        "fields": ["version has needs by_hand checksum statistics", "script text arguments"],
+        "broadcasts": [8, 106, 8],
+        "checksum": 28227826753688004,
+        "chunk": 64 * 1024 * 1024,
+        "parameters": ([], [True, True], [], [], [True], [[0, 1]]),
+    },
+    4: {
+        "calls": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], "
+        "gather 1, gather 3, send [1]",
+        "at the start": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 2",
+        "fields": ["version has needs by_hand checksum statistics", "script text arguments"],
+        "broadcasts": [8, 106, 8],
+        "checksum": 28227826753688004,
+        "chunk": 64 * 1024 * 1024,
+        "parameters": ([], [True, True], [], [], [True], [[0, 1]]),
+    },
+}
+"""Never edit an entry. Raise `EXCHANGE_FORMAT`, and add one."""
+
+FORMATS[5] = FORMATS[4] | {"iteration of a stage": 1 << 20}
+FORMATS[6] = FORMATS[5] | {
+    "at the start": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 3"
+}
+
+
+class Survivor(Courier):
+    """Notes the collectives of rank 0. The other rank is a newcomer."""
+
+    def __init__(self) -> None:
+        super().__init__(torch.device("cpu"), lambda: None, lambda call, *args: call(*args))
+        self.calls: list[str] = []
+
+    def gather(self, numbers: tuple[int, ...]) -> list[list[int]]:
+        self.calls.append(f"gather {len(numbers)}")
+        theirs = list(numbers)
+        at = 0 if isinstance(numbers, exchange.Offer) else min(1, len(numbers) - 1)
+        theirs[at] = 0  # It has no version or buffer.
+        return [list(numbers), theirs]
+
+    def send(self, values: list[Packed]) -> None:
+        self.calls.append(f"send {[len(one.tensors) for one in values]}")
+
+
+def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPatch) -> None:
+    dist = Mock(get_rank=lambda: 0, get_world_size=lambda: 2)
+    for module in (caches, packing, exchange):
+        monkeypatch.setattr(module, "dist", dist)
+    model = torch.nn.BatchNorm1d(2)
+    model.register_buffer("table", torch.ones(3), persistent=False)
+    courier, parts = Survivor(), Parts((model, torch.optim.SGD(model.parameters()), {"step": 7}))
+    own, buffers = exchange.TrainingState(courier), caches.Caches(courier)
+    exchange.TrainingState(courier).restore(parts, None, rebuilt=False)
+    at_the_start = ", ".join(courier.calls)
+    own.version = 1
+    buffers.share(parts, rebuilt=False)
+    buffers.forget(stepped=True)
+    courier.calls.clear()
+    own.restore(parts, None, rebuilt=False)
+    resuming.check_together(courier, None, broke=True)
+    buffers.share(parts, rebuilt=False)
+    buffers.forget(stepped=True)
+
+    sample = [packing.pack({"a": (1, 2**70, [0.5], {None}), 3: torch.ones(2)}, "sample")]
+    Courier.send(courier, sample)
+    assert {
+        "calls": ", ".join(courier.calls),
+        "at the start": at_the_start,
+        "fields": [" ".join(one._fields) for one in (exchange.Offer, Origin)],
+        "broadcasts": [len(one.args[0]) for one in dist.broadcast.call_args_list],
+        "checksum": courier.checksum(sample),
+        "chunk": packing.CHUNK_BYTES,
+        "iteration of a stage": gate.OPTIMIZERS_MAX,
+        "parameters": packing.unpack(parts.capture().weights[-1], {}, to_gpu=False),
+    } == FORMATS[exchange.EXCHANGE_FORMAT]
