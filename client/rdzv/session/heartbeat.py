@@ -8,6 +8,11 @@ from rdzv_proto.limits import HEARTBEATS_PER_LEASE
 SLOW_S = 0.15
 """With a shorter round trip a reconnect fits into the server's usual grace of 1 s."""
 
+INTERVAL_S_MAX = 30.0
+"""Two heartbeats prove to the server that its network works. A leader waits only two minutes for
+that proof before it steps down, however long the lease is.
+"""
+
 SAMPLES = 3
 """Use the shortest of this many samples, since one slow reply may only mean a busy server."""
 
@@ -37,8 +42,8 @@ class RoundTrip:
 class Heartbeats:
     """The heartbeat schedule of one connection.
 
-    A heartbeat is due every third of the lease. After half a lease without a reply the connection
-    is considered dead, which leaves time to open a new one.
+    A heartbeat is due every third of the lease, or sooner if that is long. After half a lease
+    without a reply the connection is considered dead, which leaves time to open a new one.
     """
 
     def __init__(self) -> None:
@@ -51,10 +56,14 @@ class Heartbeats:
     def start(self, now: float, lease_s: float, rng: random.Random) -> None:
         self._lease_s, self._waiting = lease_s, None
         # A random phase keeps the nodes of a job from sending their heartbeats together.
-        self.due_at = now + lease_s / HEARTBEATS_PER_LEASE * rng.uniform(0.5, 1.0)
+        self.due_at = now + self._interval_s * rng.uniform(0.5, 1.0)
 
     def stop(self) -> None:
         self.due_at = self._waiting = None
+
+    @property
+    def _interval_s(self) -> float:
+        return min(self._lease_s / HEARTBEATS_PER_LEASE, INTERVAL_S_MAX)
 
     @property
     def answer_s(self) -> float:
@@ -73,7 +82,7 @@ class Heartbeats:
         return min(self.due_at, overdue_at)
 
     def sent(self, now: float, request_id: int) -> None:
-        self.due_at = now + self._lease_s / HEARTBEATS_PER_LEASE
+        self.due_at = now + self._interval_s
         if self._waiting is None:
             self._waiting = (request_id, now)
             self.asked_at = now

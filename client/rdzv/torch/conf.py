@@ -19,7 +19,7 @@ KEYS: dict[str, str] = {
     "join_timeout": "seconds to wait for the minimum number of nodes (600)",
     "last_call_timeout": "seconds to wait for more nodes once the minimum has joined (30)",
     "close_timeout": "seconds to wait for the server when leaving (30)",
-    "keep_alive_interval": "seconds between heartbeats (5)",
+    "keep_alive_interval": "seconds between heartbeats (5); above 30, it only lengthens the lease",
     "keep_alive_max_attempt": "missed heartbeats after which a node counts as lost (3)",
     "read_timeout": "seconds an agent waits for another one's value in the rank exchange (60)",
     "connect_timeout": "seconds to keep trying the first connection (300)",

@@ -39,13 +39,22 @@ def test_the_deadlines_follow_each_step() -> None:
 
 
 @often
-@given(st.integers(), st.floats(0.01, 1000))
+@given(st.integers(), st.floats(0.01, 90))
 def test_the_first_beat_comes_between_a_sixth_and_a_third_of_the_lease(
     seed: int, lease_s: float
 ) -> None:
     due_at = started(lease_s, seed).due_at
     assert due_at is not None
     assert lease_s / 6 * 0.999 <= due_at - 100 <= lease_s / 3 * 1.001
+
+
+@given(st.integers(), st.floats(90, 3600))
+def test_a_long_lease_has_a_beat_every_30_seconds(seed: int, lease_s: float) -> None:
+    beats = started(lease_s, seed)
+    assert beats.due_at is not None
+    assert 115 <= beats.due_at <= 130
+    beats.sent(200.0, 1)
+    assert (beats.due_at, beats.overdue_at) == (230, 200 + lease_s / 2)
 
 
 def test_the_beats_of_two_nodes_do_not_come_together() -> None:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from rdzv.session.heartbeat import INTERVAL_S_MAX
 from rdzv_proto.auth import EVERYTHING
 from rdzv_proto.messages import CloseRun
 from rdzv_server.core.rules import silence
@@ -311,6 +312,22 @@ def test_a_long_lease_delays_a_failover_but_cannot_prevent_it(lab: Lab, nodes: l
     assert not out_of_reach(lab.core.tables)
     lab.advance(30)
     assert out_of_reach(lab.core.tables)
+
+
+@pytest.mark.parametrize("lease_s", [300, 3600])
+def test_silent_neighbours_cause_no_failover_while_a_long_lease_beats(
+    lab: Lab, lease_s: float
+) -> None:
+    healthy = lab.node("a", lease_s=lease_s, rules=policy(1)).join()
+    for second in range(300):
+        if not silence.cut_off_s(lab.core.tables) and second % 5 == 0:
+            for name in "xy":
+                lab.node(name, run=f"other{second}", lease_s=3, rules=policy(2)).join()
+        if second % INTERVAL_S_MAX == 0:
+            healthy.beat()
+        lab.advance(1)
+        assert not out_of_reach(lab.core.tables)
+    assert lab.reported("all_nodes_silent")
 
 
 @pytest.mark.parametrize(("stall_s", "lost"), [(1, 1), (28, 0)])
