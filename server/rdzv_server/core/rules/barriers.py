@@ -94,7 +94,9 @@ def expire_round(tables: Tables, serial: int) -> None:
 
 def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> None:
     """Withdraw an ended session from `count` rounds, and break other rounds that it is in."""
-    for barrier in run.barriers.waiting():
+    counted = run.barriers.waiting()
+    tables.note_search(len(counted))
+    for barrier in counted:
         if session.id in barrier.arrivals:
             barrier.withdraw(session.id)
             if not barrier.arrivals:
@@ -104,14 +106,16 @@ def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> No
     if generation is None or not session.parked:
         return
     member = generation.rank_of.get(session.id, session.rank)
-    waiting = generation.barriers.waiting()
+    waiting, broken = generation.barriers.waiting(), []
+    tables.note_search(len(waiting))
     for barrier in waiting:
         arrival = barrier.arrivals.get(member)
         if arrival is not None and arrival.session is session and barrier.terms is not None:
             who = caller_name(session, arrival.member, barrier.terms)
             text = f"{title(barrier)}: {who} was lost: {why}"
             _fail(tables, barrier, ErrorCode.BARRIER_BROKEN, text)
-    _trim_history(tables, run, generation, *waiting)
+            broken.append(barrier)
+    _trim_history(tables, run, generation, *broken)
 
 
 def node_finished(tables: Tables, run: Run, generation: Generation, rank: int | None) -> None:

@@ -84,7 +84,9 @@ def session_gone(tables: Tables, run: Run, session: Session, why: str) -> None:
     generation = run.generation
     if generation is None:
         return
-    attempts = list(generation.communicators.of_session(session.id))
+    active = generation.communicators.active()
+    tables.note_search(len(active))
+    attempts = [one for one in active if session.id in one.of_session]
     if not attempts:
         return
     tables.cleaned_up += sum(len(attempt.of_session[session.id]) for attempt in attempts)

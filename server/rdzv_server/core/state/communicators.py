@@ -350,10 +350,6 @@ class Communicators:
         known = self.groups.get(group)
         return known is not None and number < known.floor
 
-    def of_session(self, session_id: int) -> Iterator[Attempt]:
-        """Yield the active attempts in which a session has a rank."""
-        return (one for one in self.active() if session_id in one.of_session)
-
     def restore(self, name: str, group: Group) -> None:
         self.groups[name] = group
         self.bytes_used += group.size()

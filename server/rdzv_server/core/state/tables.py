@@ -67,6 +67,9 @@ CLEANED_UP_PER_STEP = 2_000
 have thousands, and each costs up to 30 µs. A timeout whose error is costly counts as several.
 """
 
+SEARCHED_PER_CLEANUP = 32
+"""A look at this many barriers or communicators takes about as long as one such cleanup."""
+
 DeadlineKey = tuple[str, str | int, int]
 """One of ("session", id, 0), ("hello" or "idle", connection, 0), ("run" or "forget", run id, 0),
 ("wait", session, request), ("round", serial, 0), ("store" or "wake", listener, 0), ("greet",
@@ -227,6 +230,10 @@ class Tables:
         if kind in ("store", "wake") and name in self.stores:
             return self.stores[name].run_id
         return self.rounds[name][0].id if kind == "round" and name in self.rounds else ""
+
+    def note_search(self, count: int) -> None:
+        """Count a walk through this many items as work of the tick."""
+        self.cleaned_up += count // SEARCHED_PER_CLEANUP
 
     # --- what survives a restart ----------------------------------------------------------------
 

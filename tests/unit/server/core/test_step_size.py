@@ -28,6 +28,22 @@ def test_l10_sessions_with_many_waits_expire_in_several_steps(
     assert sorted(set(counts)) == [0, 2, 4]
 
 
+def test_l10_sessions_of_a_run_with_many_open_rounds_expire_in_several_steps(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coordinator, "CLEANED_UP_PER_STEP", 10)
+    holder, *others = lab.nodes("a", "b", "c", "d")
+    for number in range(320):
+        holder.ask(msg.Barrier(name=f"b{number}", of="count", count=2, timeout_ms=60_000))
+    for node in others:
+        node.lose()
+    counts = set()
+    while len(lab.core.tables.sessions) > 1:
+        lab.stall(0.05)
+        counts.add(len(lab.core.tables.sessions))
+    assert counts >= {1, 2, 3}
+
+
 def short_wait(node: Node, _number: int) -> None:
     node.ask(msg.KvGet(key="never", timeout_ms=10))
 
