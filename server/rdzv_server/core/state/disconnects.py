@@ -98,8 +98,11 @@ class RunBurst(Burst):
     """This burst was logged as a network fault."""
 
     def add(self, session_id: int, now: float, everybody: ServerBurst) -> None:
-        """Count a broken connection. A time in which other runs lost theirs is no pause."""
-        if self._is_over(now, BURST_GAP_S_MAX if everybody.began <= self._last else BURST_GAP_S):
+        """Count a broken connection. A time in which other runs lost theirs is no pause, and nor
+        is a short one after a fault of the network.
+        """
+        goes_on = everybody.began <= self._last or everybody.explains(self._last)
+        if self._is_over(now, BURST_GAP_S_MAX if goes_on else BURST_GAP_S):
             self.began, self.reported = now, False
             self._away.difference_update(self._new)
             self._new.clear()

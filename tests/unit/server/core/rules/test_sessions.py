@@ -325,6 +325,18 @@ def test_b32_small_runs_get_their_lease_if_most_of_the_server_disconnects(
     assert all(lab.run(run).live is None for run in sizes)
 
 
+def test_b32_a_run_that_a_fault_hits_in_two_waves_gets_its_lease(lab: Lab) -> None:
+    large = lab.world(*"abcd", run="large")
+    small = [node for run in "wxyz" for node in lab.world("a", run=run)]
+    for node in (*large[:2], *small[:3]):
+        node.lose()
+    lab.advance(0.15)
+    for node in (*large[2:], small[3]):
+        node.lose()
+    lab.advance(3)
+    assert lab.run("large").live is not None
+
+
 @pytest.mark.parametrize(("back_for_s", "spared"), [(0.3, True), (RELAPSE_S + 1, False)])
 @pytest.mark.parametrize("size", [2, 8])
 def test_b32_a_second_fault_is_survived_although_few_nodes_were_back(
