@@ -22,7 +22,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
 from datetime import datetime, timezone
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Literal
 
 from msgspec import Struct
@@ -35,6 +35,9 @@ QUEUED_BYTES_MAX = 4 << 20
 
 BLOCKED_S = 1.0
 """A write that takes longer counts as blocked. A reader that is only busy comes back sooner."""
+
+RETRY_S = 10.0
+"""A log that has failed is tried again this often. A quiet server may have no line for hours."""
 
 DRAIN_S = 2.0
 """The exit waits this long for queued lines. Docker allows 10 s for the whole shutdown."""
@@ -81,7 +84,7 @@ class Output(io.TextIOBase):
 
     Attributes:
         lost: how many lines could not be written.
-        on_gap: the thread calls it with the number of missing lines when writing works again.
+        on_gap: the thread calls it with the number of missing lines when writing may work again.
     """
 
     encoding = "utf-8"
@@ -130,10 +133,14 @@ class Output(io.TextIOBase):
     def _work(self) -> None:
         # With `stty tostop`, a write from the background would stop the whole process.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
-        reported = 0
+        reported = offered = 0
         while True:
+            try:
+                batch = [self._queue.get(timeout=RETRY_S if self._error else None)]
+            except Empty:  # The line about the gap is the next try. Its own loss does not count.
+                self.on_gap(offered := self.lost - reported)
+                continue
             # Write in batches, because a busy event loop releases the GIL only every 5 ms.
-            batch = [self._queue.get()]
             batch += [self._queue.get() for _ in range(self._queue.qsize())]
             data = b"".join(filter(None, batch))
             self._writing_since = time.monotonic()
@@ -141,8 +148,11 @@ class Output(io.TextIOBase):
             self._writing_since = None
             with self._counting:
                 self._queued_bytes -= len(data)
-                self.lost += rest.count(b"\n")
-                gap = self.lost - reported
+                if rest:
+                    self.lost += rest.count(b"\n") - bool(offered)
+                else:
+                    reported += offered
+                gap, offered = self.lost - reported, 0
             if None in batch:
                 return
             if gap and not rest:

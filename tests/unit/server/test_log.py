@@ -122,6 +122,31 @@ def test_a_line_that_a_full_disk_cut_off_does_not_spoil_the_next(
     assert (bytes(disk), stream.lost, stream.trouble) == (b"one\ntw\nfour\n", 2, "")
 
 
+def test_a_quiet_log_notices_that_its_disk_has_room_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk, tries, real = bytearray(), [], os.write
+
+    def write(fd: int, data: bytes) -> int:
+        if fd != -1:
+            return real(fd, data)
+        tries.append(data)
+        if len(tries) < 4:
+            raise OSError(errno.ENOSPC, "full")
+        disk.extend(data)
+        return len(data)
+
+    def report(lines: int) -> None:
+        stream.write(f"{lines} lost\n")
+
+    monkeypatch.setattr(os, "write", write)
+    monkeypatch.setattr(log, "RETRY_S", 0.01)
+    stream = Output(-1)
+    stream.on_gap = report
+    stream.write("one\ntwo\n")
+    until(lambda: disk, PATIENCE_S, "the log is tried again")
+    stream.finish(PATIENCE_S)
+    assert (bytes(disk), stream.lost, stream.trouble) == (b"2 lost\n", 2, "")
+
+
 def test_a_throttled_line_counts_those_that_were_suppressed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
