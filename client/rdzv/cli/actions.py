@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from rdzv import options
 from rdzv.cli.admin import Admin
 from rdzv.cli.common import Target, say
+from rdzv.cli.verdict import fold
 from rdzv.errors import DrainRefused, LimitExceeded, UnknownRun
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import Scope
@@ -184,9 +185,9 @@ def _find(target: Target, nodes: list[str]) -> tuple[dict[str, list[str]], list[
     for node in nodes:
         skipped = [run for run, here in found.items() if node in here and (run, node) not in exact]
         if skipped and not one_host(fitting := same_host(node, sorted(hosts))):
+            hosts_named = " or ".join(fitting) if len(fitting) == 2 else f"any of {fold(fitting)}"
             unclear.append(
-                f"{node} could be {' or '.join(fitting)}, so it is left as it is in run "
-                f"{', '.join(skipped)}"
+                f"{node} could be {hosts_named}, so it is left as it is in run {fold(skipped)}"
             )
             for run in skipped:
                 found[run] = [one for one in found[run] if one != node]

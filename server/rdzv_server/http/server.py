@@ -179,6 +179,8 @@ class _QuietHandler(web.RequestHandler):
             # A parser's error and its frames form a cycle with all of `data`, which would stay.
             if error := getattr(message, "exc", None):
                 error.__traceback__ = error.__context__ = error.__cause__ = None
+            elif getattr(message, "url", None) is None:  # It accepts a CONNECT without a target.
+                self.force_close()
         if len(head) == self._head_bytes_max and self.transport is not None:
             self.transport.pause_reading()
             if not self._request_count:  # The parser waits for bytes that it will never get.

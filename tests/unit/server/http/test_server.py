@@ -79,11 +79,12 @@ async def test_a_healthy_server_answers_ok(running: Running, path: str) -> None:
     assert (found.status, found.body) == (200, b"ok\n")
 
 
+@pytest.mark.parametrize("start", [b"GET http://[]@/", b"CONNECT \r\na:1"])
 async def test_a_url_that_breaks_the_parser_is_not_an_internal_error(
-    running: Running, caplog: pytest.LogCaptureFixture
+    running: Running, caplog: pytest.LogCaptureFixture, start: bytes
 ) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", running.port)
-    writer.write(b"GET http://[]@/ HTTP/1.1\r\nHost: a\r\n\r\n")
+    writer.write(start + b" HTTP/1.1\r\nHost: a\r\n\r\n")
     await reader.read()
     writer.close()
     await writer.wait_closed()
