@@ -2,14 +2,19 @@
 
 import gc
 import os
+import time
 import weakref
+from datetime import date
+from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from rdzv.torch import elastic
-from tests.kit.roles import report
+from tests.elastic.trainer import PACE_S
+from tests.kit.roles import EVENTS, report
 
 
 def train(*, rebuilt: bool) -> list[weakref.ref[Any]]:
@@ -30,6 +35,43 @@ def frees(**_: object) -> None:
     references = train(rebuilt=os.environ["REBUILT"] == "yes")
     gc.collect()
     report("after", alive=[type(one()).__name__ for one in references if one() is not None])
+
+
+class Sized:
+    """Its state names the world that it was saved in."""
+
+    def state_dict(self) -> dict[str, int]:
+        return {"size": dist.get_world_size()}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        report("saved_in", **state)
+
+
+def keeps_odd_state(**_: object) -> None:
+    """From the step at which the test asks for it, state and checkpoint have a date."""
+    model, progress = torch.nn.Linear(1, 1), dict[str, Any](step=0)
+    optimizer = torch.optim.SGD(model.parameters())
+    dated = Path(os.environ[EVENTS]).with_name("dated")
+
+    def load() -> None:
+        report("load")
+        if dated.exists():
+            progress.update(step=1000, at=date.min)
+
+    dist.init_process_group("gloo")
+    for world in elastic(model, optimizer, progress, Sized(), load=load):
+        with world:
+            wrapped = DistributedDataParallel(model)
+            report("world", source=world.restored_from, step=progress["step"])
+            while True:
+                wrapped(torch.zeros(1)).backward()
+                optimizer.step()
+                progress["step"] += 1
+                if dated.exists():
+                    progress["at"] = date.min
+                    report("dated")
+                report("step", size=world.size, fence=os.environ["RDZV_FENCE"])
+                time.sleep(PACE_S)
 
 
 UNCLOSED = """

@@ -14,7 +14,7 @@ import uvloop
 
 from rdzv.torch import elastic
 from rdzv.torch.inprocess.signals import sigterm
-from rdzv.torch.inprocess.worker.loop import World
+from rdzv.torch.inprocess.worker.world import World
 from tests.elastic.trainer import PACE_S
 from tests.kit.roles import report
 from tests.kit.wait import TIMEOUT_S, until

@@ -134,6 +134,24 @@ def test_state_that_can_no_longer_be_sent_costs_a_restart_and_not_the_job(cluste
     assert "elastic() cannot send dicts[0]['odd']" in first.log
 
 
+def test_a_state_may_ask_for_its_world_and_a_checkpoint_need_not_be_sendable(
+    cluster: Cluster,
+) -> None:
+    job = Job(cluster, "1:2", restarts=0, conf={"last_call_timeout": "0"})
+    role, barrier = "careless:keeps_odd_state", {"TORCH_DIST_INIT_BARRIER": "1"}
+    job.trains([first := job.add(role, environment=barrier)])
+    job.trains([first, second := job.add(role, environment=barrier)])
+    assert (sources(first), sources(second)) == (["checkpoint", "memory"], ["peer"])
+    assert second.last("saved_in")["size"] == 1
+
+    (cluster.folder / "dated").touch()
+    first.wait_for("dated")
+    second.kill()
+    first.logs("every change will restart the workers: elastic() cannot send dicts[0]['at']")
+    job.trains([first])
+    assert (first.last("world")["step"], len(first.events("load"))) == (1000, 2)
+
+
 def test_each_node_of_a_new_command_is_told_whose_state_it_gets(cluster: Cluster) -> None:
     job, path = Job(cluster, "1:2", conf={"elastic": "yes"}), script(cluster, "train.py")
     old = job.add(command=[path, "--lr=1"])

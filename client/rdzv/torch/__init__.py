@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from rdzv.torch.dist_store import RdzvStore
     from rdzv.torch.init_method import current_generation
-    from rdzv.torch.inprocess.worker.loop import World, elastic
+    from rdzv.torch.inprocess.worker.loop import elastic
     from rdzv.torch.inprocess.worker.reconfigure import (
         reconfigure_needed,
         reconfigure_store,
         rendezvous_reconfigure,
     )
+    from rdzv.torch.inprocess.worker.world import World
 
 __all__ = [
     "RdzvStore",
@@ -32,7 +33,7 @@ __all__ = [
 
 _HOMES = {
     "RdzvStore": "dist_store",
-    "World": "inprocess.worker.loop",
+    "World": "inprocess.worker.world",
     "current_generation": "init_method",
     "elastic": "inprocess.worker.loop",
     "reconfigure_needed": "inprocess.worker.reconfigure",

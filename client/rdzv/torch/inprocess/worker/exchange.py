@@ -7,6 +7,7 @@ wins, and its holders send it to the ranks that need it.
 import contextlib
 import logging
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from copy import deepcopy
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -28,6 +29,8 @@ OUTDATED = -1
 """The job has gone on since, so its checkpoint may be newer."""
 TORN = -2
 """A step or a load was interrupted."""
+UNSENDABLE = -3
+"""The checkpoint has brought something that cannot be sent."""
 
 EXCHANGE_FORMAT = 6
 """Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
@@ -191,14 +194,23 @@ class TrainingState:
         self.has_begun = False
         """The objects have been in a world. Without a checkpoint, `load` may reset only a part."""
         self._schedules = FirstSchedules()
+        self.unsendable = ""
+        """If all ranks went on with what they had loaded, this says why they could not share it."""
 
-    def put_aside(self, steps: int | None) -> None:
+    def put_aside(
+        self, steps: int | None, with_group: Callable[[], AbstractContextManager[None]]
+    ) -> None:
         """Keep the state of a world that has ended with this progress, or in a torn step."""
         if self._parts is not None:
             self.version = TORN if steps is None else self.version + steps
             self._as_built &= steps == 0
             capture = self._parts.capture_apart if self._rebuilt else self._parts.capture
-            self._capture, self._parts = capture(), None
+            try:
+                self._capture = capture()
+            except ValueError:  # A `state_dict()` may have asked for its rank.
+                with with_group():
+                    self._capture = capture()
+            self._parts = None
 
     def release(self) -> None:
         """Forget the script's objects for good."""
@@ -207,7 +219,7 @@ class TrainingState:
     def restore(self, parts: Parts, load: Callable[[], object] | None, *, rebuilt: bool) -> str:
         """Fill `parts`, and return where the state came from. `rebuilt` objects are new ones."""
         check_format(self._courier.gather((EXCHANGE_FORMAT, self.version)))
-        self._rebuilt = rebuilt
+        self._rebuilt, self.unsendable = rebuilt, ""
         if self.version == OUTDATED and load is not None and not self.has_begun:
             self.version = BUILT  # A spare's objects are as good as new.
         if self._capture is None:
@@ -224,25 +236,44 @@ class TrainingState:
         if not live and load is not None:
             if not rebuilt and any(one.version == OUTDATED for one in offers):
                 raise StateLostError
-            # Without a checkpoint, `load` may do nothing. It then cannot mend torn objects.
-            after = TORN if self.version == TORN and not rebuilt else BUILT
-            self.version, self._capture = TORN, None
-            with contextlib.nullcontext() if self.has_begun else self._schedules.rewound(parts):
-                load_in_place(load, parts)
-            parts.note_load()
-            self._origin, self._as_built = self._own, True
-            self._capture, self.version, rebuilt = parts.capture(), after, False
-            offers = self._gather(parts.shard, parts)
+            offers, rebuilt = self._load(parts, load, rebuilt), False
             handover = choose(offers)
-        if handover is None:
+        if handover is None and not self.unsendable:
             raise StateLostError
-        received = self._hand_over(parts, offers, handover, rebuilt)
+        received = handover is not None and self._hand_over(parts, offers, handover, rebuilt)
         # A version must never name two different states.
-        self.version = newest if live and handover.version == newest else max(newest, BUILT) + 1
+        is_newest = live and handover is not None and handover.version == newest
+        self.version = newest if is_newest else max(newest, BUILT) + 1
         self._parts, self.has_begun = parts, True
         holders = [one.needs for one in offers].count(shard := parts.shard)
         self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
         return ("peer" if received else "memory") if live else "checkpoint"
+
+    def _load(self, parts: Parts, load: Callable[[], object], rebuilt: bool) -> list[Offer]:
+        """Return to the checkpoint, and return what the ranks have then."""
+        # Without a checkpoint, `load` may do nothing. It then cannot mend torn objects.
+        is_torn = self.version == TORN and not rebuilt
+        self.version, self._capture = TORN, None
+        with contextlib.nullcontext() if self.has_begun else self._schedules.rewound(parts):
+            load_in_place(load, parts)
+        parts.note_load()
+        self._origin, self._as_built = self._own, True
+        try:
+            self._capture = parts.capture()
+        except (TypeError, ValueError) as error:
+            return self._offer_nothing(parts, error, is_torn)
+        self.version = TORN if is_torn else BUILT
+        return self._gather(parts.shard, parts)
+
+    def _offer_nothing(self, parts: Parts, error: Exception, is_torn: bool) -> list[Offer]:
+        """If all ranks have loaded such a state, each keeps its own, as in an ordinary job."""
+        mine = Offer(TORN if is_torn else UNSENDABLE, parts.shard, parts.shard)
+        offers = [Offer(*row) for row in self._courier.gather(mine)]
+        if any(one.version == BUILT for one in offers):  # The ranks have read different files.
+            raise error
+        if all(one.version == UNSENDABLE for one in offers):
+            self.unsendable = str(error)
+        return offers
 
     def _gather(self, has: int, parts: Parts) -> list[Offer]:
         assert self._capture is not None, "an offer without this rank's state"

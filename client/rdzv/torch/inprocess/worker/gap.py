@@ -4,11 +4,13 @@ The script's cleanup could not ask for its rank then, and `dcp.save` would take 
 whole job, and write its shard as a complete model.
 """
 
+import contextlib
+import functools
 import os
 import re
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NoReturn
 
 import torch
@@ -17,6 +19,8 @@ import torch.distributed as dist
 from rdzv.torch.inprocess.patches.checkpoints import abandon_staged_saves, pin_checkpoints
 
 BACKEND = "rdzv_ended"
+
+_INIT_BARRIER = "TORCH_DIST_INIT_BARRIER"
 
 _COLLECTIVE = re.compile("_?(all|barrier|monitored_barrier|broadcast|gather|reduce|scatter)")
 COLLECTIVES = tuple(filter(_COLLECTIVE.match, vars(dist.ProcessGroup)))
@@ -92,6 +96,20 @@ class Gap:
                 self.begin_if_destroyed()
         return is_complete
 
+    @contextlib.contextmanager
+    def lending_a_group(self) -> Iterator[None]:
+        """Let the script's `state_dict()` methods see the rank and size of the last world."""
+        assert self._place is not None, "a state without a world"
+        _init_dead_group(*self._place)
+        try:
+            yield
+        except dist.DistError as error:
+            raise ValueError(
+                "a state_dict() calls a collective, but elastic() reads it between two worlds"
+            ) from error
+        finally:
+            dist.destroy_process_group()
+
     def end(self) -> None:
         self._place, self._refuses_saves = None, False
         vars(torch._C)["_log_api_usage_once"] = _report_use
@@ -117,9 +135,23 @@ def _is_in_background() -> bool:
 
 
 def _init_dead_group(rank: int, size: int) -> None:
-    os.environ.pop("TORCH_DIST_INIT_BARRIER", None)
-    dist.Backend.register_backend(BACKEND, lambda *_: _DeadGroup(rank, size), devices=["cpu"])
-    dist.init_process_group(BACKEND, store=dist.HashStore(), rank=rank, world_size=size)
+    _register_backend()
+    barrier = os.environ.get(_INIT_BARRIER)
+    if barrier is not None:
+        os.environ[_INIT_BARRIER] = "0"
+    try:
+        dist.init_process_group(BACKEND, store=dist.HashStore(), rank=rank, world_size=size)
+    finally:
+        if barrier is not None:  # All ranks of the next world must agree on it.
+            os.environ[_INIT_BARRIER] = barrier
+
+
+@functools.cache
+def _register_backend() -> None:
+    def create(_store: object, rank: int, size: int, _timeout: object) -> object:
+        return _DeadGroup(rank, size)
+
+    dist.Backend.register_backend(BACKEND, create, devices=["cpu"])
 
 
 def refuse_saves(*, trusts_no_dist: Callable[[], bool] = lambda: False) -> None:

@@ -1,6 +1,7 @@
 """Creates each world's process group, and frees a worker that is stuck in an old one."""
 
 import atexit
+import builtins
 import contextlib
 import ctypes
 import inspect
@@ -15,6 +16,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -79,6 +81,10 @@ _GLOO = re.compile(f"{_GLOO_SOURCE.pattern}|pair closure|failed to pass monitore
 _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 
+_ERROR_GROUP: Any = getattr(builtins, "BaseExceptionGroup", ())
+"""Python 3.10 has none."""
+
+
 def is_collective_error(error: BaseException | None, *, wrapped: bool = True) -> bool:
     """Return True if an exception, or its cause, comes from the communication between ranks."""
     if error is None:
@@ -87,6 +93,8 @@ def is_collective_error(error: BaseException | None, *, wrapped: bool = True) ->
     from_gloo = isinstance(error, RuntimeError) and _GLOO.search(str(error))
     if from_gloo or isinstance(error, dist.DistError | WorldEnded | _PEER_IS_GONE):
         return True
+    if isinstance(error, _ERROR_GROUP):  # asyncio's TaskGroup raises one.
+        return all(is_collective_error(one, wrapped=wrapped) for one in error.exceptions)
     return (
         wrapped
         and is_collective_error(error.__context__)

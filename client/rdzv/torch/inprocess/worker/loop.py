@@ -69,6 +69,7 @@ from rdzv.torch.inprocess.worker.link import Interrupted, Link, Stay, WorldEnded
 from rdzv.torch.inprocess.worker.ordinary import Load, Ordinary
 from rdzv.torch.inprocess.worker.stateless import exit_stateless, without_cleanup
 from rdzv.torch.inprocess.worker.transfers import Transfers
+from rdzv.torch.inprocess.worker.world import World
 
 log = logging.getLogger("rdzv")
 
@@ -78,63 +79,6 @@ TIMEOUT_MIN = timedelta(milliseconds=1)
 """torch counts in milliseconds. With 0, some of its waits fail at once and others never end."""
 
 startup.prepare()
-
-
-class World:
-    """One membership of the job. Use it in a `with` block, which ends when the world does."""
-
-    def __init__(self, trainer: Ordinary, reason: str) -> None:
-        self.rank: int = dist.get_rank()
-        self.size: int = dist.get_world_size()
-        """The number of workers."""
-        self.reason = reason
-        """Why this world has replaced the last one."""
-        self.restored_from = ""
-        """`memory` for a survivor, `peer` if it was behind or differed, or else `checkpoint`."""
-        self._trainer = trainer
-        self._entered = 0
-
-    def restore(self, *state: Any, load: Load, shard: int | str = "") -> None:
-        """Fill objects that were built in this world, such as a sharded model. All ranks call it.
-
-        Args:
-            state: As for `elastic`. The objects get the state of those from the last world.
-            load: Loads the newest checkpoint, if there is one. It is called on all ranks at the
-                start, and whenever a shard has no surviving replica.
-            shard: Names this rank's piece of a model that is split without DTensors.
-        """
-        arguments.function(load, "load")
-        if self.restored_from:
-            raise ValueError("pass all state at once, either to elastic() or to world.restore()")
-        self.restored_from = self._trainer.restore(Parts(state, shard), load, rebuilt=True)
-
-    def check(self) -> None:
-        """Leave the `with` block if the world has ended. Otherwise all collectives were whole.
-
-        Call it before you save or publish a result of a collective, during long local work, and
-        first thing in an `except` block that might catch the error of a collective.
-        """
-        self._trainer.check()
-
-    def leave(self, reason: str = "the script asked for it") -> None:
-        """Take this node out of the job between two steps. Any thread may call it.
-
-        The worker then ends with `SystemExit`, perhaps before the loop's next `optimizer.step()`.
-        So save in a `finally` block.
-        """
-        self._trainer.leave(arguments.instance(reason, str, "reason") or "no reason was given")
-
-    def __enter__(self) -> "World":
-        self._entered += 1
-        if self._entered == 2:
-            log.warning(
-                "rdzv: the first `with world:` block has completed the training, so the job is no "
-                "longer elastic. Put one such block around the whole body of the loop"
-            )
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
-        return self._trainer.end_world(error)
 
 
 def elastic(
@@ -222,8 +166,10 @@ def _worlds(
             trainer.attach()
     if trainer is not None:
         yield from trainer.worlds()
-        if not trainer.mixed:
+        if not trainer.is_ordinary:
             return
+        if trainer.has_loaded:
+            load = None
     with without_cleanup(is_elastic=is_elastic):
         if trainer is None and not dist.is_initialized():
             alone = {"store": dist.HashStore(), "rank": 0, "world_size": 1}
@@ -257,7 +203,9 @@ class _Trainer(Ordinary):
         self._transfers = Transfers(link, device)
         self._courier = courier = Courier(device, self._gate.check, self._transfers.run)
         self._state, self._caches = TrainingState(courier), Caches(courier)
-        self.mixed = self._resumed = self._began = self._stepped = False
+        self._resumed = self._began = self._stepped = False
+        self.is_ordinary = False
+        """The worker cannot be elastic, and goes on in one ordinary world."""
         self._rebuilds = False
         """The script builds its model in each world, and restores or loads its state there."""
         self._connected_in = math.inf
@@ -267,6 +215,11 @@ class _Trainer(Ordinary):
         self._generators, self._splits, self._seeds = StepGenerators(), Splits(), Seeds()
         link.counts_steps = parts is not None and bool(parts.optimizers)
         link.is_whole, link.on_last_pause = self._is_whole, groups.prepare_cleanup
+
+    @property
+    def has_loaded(self) -> bool:
+        """True if the worker has become ordinary only after its call of `load`."""
+        return bool(self._state.unsendable)
 
     def attach(self) -> None:
         """This waits for the slowest rank to reach the loop, if the script has its own group."""
@@ -342,6 +295,10 @@ class _Trainer(Ordinary):
             log.warning("rdzv: no rank has the newest state, so the job returns to its checkpoint")
         if source == "checkpoint" and parts.optimizers:
             self._link.tell(Did.PROGRESS)
+        if self._state.unsendable and not rebuilt:
+            self.is_ordinary = True
+            self._end(Did.DETACH, self._state.unsendable)
+            return source
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
         self._caches.share(parts, rebuilt=rebuilt)
         self._gate.guard(parts)
@@ -495,7 +452,7 @@ class _Trainer(Ordinary):
         self._link.laps.end(self._link.stay.all_steps)
         steps = self._gate.roll_back()
         try:
-            self._state.put_aside(steps)
+            self._state.put_aside(steps, self._groups.gap.lending_a_group)
         except (TypeError, ValueError) as error:  # The script has added something since its start.
             self._give_up(
                 str(error), may_save=self._state.version > BUILT and not self._link.outdated
@@ -524,11 +481,11 @@ class _Trainer(Ordinary):
             )
         try:
             self._gate.check()
-            self.mixed = not self._groups.open(stay)
+            self.is_ordinary = not self._groups.open(stay)
             self._connected_in = min(self._connected_in, stay.number)
             link.tell(Did.CONNECT)
             world = World(self, stay.reason)
-            if self.mixed:
+            if self.is_ordinary:
                 self._end(Did.DETACH, "some ranks run a script that does not use elastic()")
             elif parts is not None:
                 self._groups.gap.end()  # This state fits any world.
@@ -549,7 +506,7 @@ class _Trainer(Ordinary):
             if not ((is_usual or is_from_others) and self.end_world(error)):
                 raise
         else:
-            return None if self.mixed else world
+            return None if self.is_ordinary else world
         return None
 
     def _give_up(self, reason: str, *, may_save: bool) -> None:

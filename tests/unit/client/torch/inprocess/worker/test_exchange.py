@@ -1,5 +1,6 @@
 """The choice of the state that a new world begins with."""
 
+import contextlib
 from unittest.mock import Mock
 
 import pytest
@@ -12,7 +13,15 @@ from rdzv.torch.inprocess.checks.origin import own_origin
 from rdzv.torch.inprocess.state.packing import pack
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker import exchange
-from rdzv.torch.inprocess.worker.exchange import BUILT, OUTDATED, TORN, Handover, Offer, choose
+from rdzv.torch.inprocess.worker.exchange import (
+    BUILT,
+    OUTDATED,
+    TORN,
+    UNSENDABLE,
+    Handover,
+    Offer,
+    choose,
+)
 
 pytestmark = pytest.mark.torch
 
@@ -88,7 +97,7 @@ def test_s39_outdated_objects_are_not_the_source_of_a_checkpoint(
     own, load, parts = exchange.TrainingState(courier), Mock(), Parts(({"step": 0},))
     if has_trained:
         own.restore(parts, load, rebuilt=rebuilt)
-        own.put_aside(5)
+        own.put_aside(5, Mock())
     own.version = OUTDATED
     if rebuilt or not has_trained:
         assert own.restore(parts, load, rebuilt=rebuilt) == "checkpoint"
@@ -129,3 +138,17 @@ def test_a_repeated_load_advances_a_scheduler_exactly_once(
     own.restore(Parts((model, optimizer, scheduler)), load, rebuilt=rebuilt)
     assert (scheduler.last_epoch, optimizer.param_groups[0]["lr"]) == (1, rate)
     assert ("did not set the ExponentialLR" in caplog.text) == (again != "loads")
+
+
+@pytest.mark.parametrize("other", [UNSENDABLE, TORN, BUILT])
+def test_ranks_keep_what_they_loaded_only_if_none_can_send_it(courier: Mock, other: int) -> None:
+    own, progress = exchange.TrainingState(courier), dict[str, object]()
+
+    def load() -> None:
+        progress["odd"] = object()
+        courier.gather = lambda row: [list(row), [other, *row[1:]]]
+
+    outcomes = {TORN: exchange.StateLostError, BUILT: TypeError}
+    with pytest.raises(outcomes[other]) if other in outcomes else contextlib.nullcontext():
+        assert own.restore(Parts((progress,)), load, rebuilt=False) == "checkpoint"
+    assert ("cannot send dicts[0]['odd']" in own.unsendable) == (other == UNSENDABLE)
