@@ -165,7 +165,8 @@ def _run(tables: Tables, run_id: str, record: records.StoredRun) -> None:
     run.due_order, run.portion_at = record.due_order, tables.t
     run.reason, run.kv_over = record.reason, record.kv_over
     run.kv_in_doubt = record.kv_in_doubt
-    run.kv_abandoned, run.closed_fence = record.kv_abandoned, record.closed_fence
+    run.kv_abandoned = record.kv_abandoned
+    run.closed_fence, run.closed_order = record.closed_fence, record.closed_order
     run.elastic_launches = record.elastic_launches
     run.trained_until = tables.t if record.formed else None
     run.forming_at = run.renewed_at = run.used_at = tables.t

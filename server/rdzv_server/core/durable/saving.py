@@ -339,6 +339,7 @@ def run_record(run: Run) -> records.StoredRun:
         kv_abandoned=run.kv_abandoned,
         kv_in_doubt=run.kv_in_doubt,
         closed_fence=run.closed_fence,
+        closed_order=run.closed_order,
         elastic_launches=run.elastic_launches,
     )
 

@@ -78,7 +78,7 @@ def _close(tables: Tables, run: Run, by: str) -> str:
     reason = f"run {run.id!r} was closed by {by}"
     generations.end(tables, run, msg.Ended(kind="closed", reason=reason))
     move(tables, run, Cause.CLOSED)
-    run.reason, run.closed_fence = reason, run.fence
+    run.reason, run.closed_fence, run.closed_order = reason, run.fence, run.arrivals
     generations.refuse_joins(tables, run, ErrorCode.RUN_CLOSED, reason)
     for member in run.members.values():  # The next job may begin while their workers still stop.
         if member.hint is not None:

@@ -48,7 +48,7 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
     """
     _check_possible(ask.policy)
     run = tables.open_run(session.run_id)
-    _check_open(tables, run, ask)
+    _check_open(tables, run, session, ask)
     follows = launches.is_successor(run, session, ask.launch)
     restarted = follows and session.member is None and launches.is_restart(run, session, ask.launch)
     after_failure = _follows_failed_job(run, session, ask)
@@ -276,7 +276,7 @@ def _replay(tables: Tables, member: Member) -> None:
         session.member.join.timeout_s = pending.timeout_s
 
 
-def _check_open(tables: Tables, run: Run, ask: msg.Join) -> None:
+def _check_open(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
     ago_s = tables.t - run.phase_at
     left_s = tables.settings.run_keep_s - ago_s
     if run.phase is Phase.CLOSED and left_s > 0:  # Using its keys does not extend this time.
@@ -285,13 +285,20 @@ def _check_open(tables: Tables, run: Run, ask: msg.Join) -> None:
             when = f"before the server's start {when}"
         text = f"{run.reason} {when}; it refuses joins for another {words.seconds(left_s)}"
         raise Refused(ErrorCode.RUN_CLOSED, text)
-    if ask.launch is not None and ask.last and run.closed_fence and ask.last <= run.closed_fence:
-        # Its workers were still stopping when the run was reopened for the next job.
+    if ask.launch is not None and _is_of_closed_job(run, session, ask):
         raise Refused(
             ErrorCode.RUN_CLOSED,
             f"this node's job in run {run.id!r} was closed, and the run has been reopened",
             "Start the job again if it should go on.",
         )
+
+
+def _is_of_closed_job(run: Run, session: Session, ask: msg.Join) -> bool:
+    """An agent misses the close if it is stopping its workers, or has no connection just then."""
+    if session.member is not None and session.member.order <= run.closed_order:
+        return True
+    known = ask.last or ask.stood_by_for
+    return known is not None and run.closed_fence is not None and known <= run.closed_fence
 
 
 def _check_policy(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:

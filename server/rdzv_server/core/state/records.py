@@ -95,6 +95,7 @@ class StoredRun(_Stored, frozen=True):
     due_order: int = 0
     closed_fence: Fence | None = None
     kv_in_doubt: bool = False
+    closed_order: int = 0
 
 
 class StoredParticipant(_Stored, frozen=True, gc=False):

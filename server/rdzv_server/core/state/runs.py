@@ -361,6 +361,8 @@ class Run:
     """The run's own keys. They outlive its generations and end with the job (`keys.drop_old`)."""
     closed_fence: msg.Fence | None = None
     """The last generation before a close. Its agents stay out after the run is reopened."""
+    closed_order: int = 0
+    """So do the agents that were members then, which are those up to this `order`."""
     kv_over: bool = False
     """The job finished or was closed. Its keys last only while its nodes are still there."""
     kv_abandoned: bool = False

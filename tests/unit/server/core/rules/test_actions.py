@@ -116,3 +116,20 @@ def test_a_run_that_has_nothing_but_sessions_can_be_closed(lab: Lab) -> None:
     assert not lab.core.tables.sessions
     lab.advance(lab.core.tables.settings.run_keep_s + 1)
     assert not lab.core.tables.runs
+
+
+@pytest.mark.parametrize("away", ["restart", "lost session"])
+def test_a_standby_that_missed_the_close_does_not_run_the_job_again(away: str) -> None:
+    lab, launch = Lab(durable=True), msg.Launch(user="ada", script="/train.py", arguments=bytes(16))
+    fence = lab.node("a", rules=policy(1)).join(launch=launch).live_fence()
+    standby = lab.node("b", rules=policy(1)).join(launch=launch)
+    standby.lose()
+    lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
+    lab.send(lab.admin(), 2, msg.ReopenRun(run=RUN))
+    if away == "restart":
+        lab.restart()
+        standby.resume().join(launch=launch)
+    else:
+        standby = lab.node("b", rules=policy(1)).join(launch=launch, stood_by_for=fence)
+    assert standby.code is ErrorCode.RUN_CLOSED
+    assert lab.node("next", rules=policy(1)).join(launch=launch).joined
