@@ -90,7 +90,7 @@ class Parts:
         self.optimizers: list[torch.optim.Optimizer] = []
         self._outer: list[torch.optim.Optimizer] = []
         """Optimizers that wrap another and have state of their own, such as Lookahead."""
-        self._objects: list[Any] = []
+        self.objects: list[Any] = []
         dicts: list[MutableMapping[Any, Any]] = []
         self._shard = shard
         self.split_by_hand = shard != ""
@@ -106,7 +106,7 @@ class Parts:
             elif isinstance(one, MutableMapping) and not hasattr(type(one), "load_state_dict"):
                 dicts.append(one)  # It may answer to any attribute.
             elif hasattr(one, "load_state_dict"):
-                self._objects.append(one)
+                self.objects.append(one)
             else:
                 raise TypeError(
                     f"elastic() takes dicts and objects with state_dict() and load_state_dict(), "
@@ -132,7 +132,7 @@ class Parts:
                 "this dict holds the state dicts of a model and its optimizer, but the optimizer's "
                 "does not follow the training. Pass the model and the optimizer themselves"
             )
-        if not (self._objects or dicts) and self._loose():
+        if not (self.objects or dicts) and self._loose():
             raise ValueError("elastic() needs the modules whose parameters the optimizer updates")
 
     def _check(self, kinds: set[str]) -> None:
@@ -143,7 +143,7 @@ class Parts:
             )
         if self.modules and not self.optimizers:
             raise ValueError("elastic() needs the optimizer too, to know which rank is furthest")
-        for one in () if self.optimizers else self._objects:
+        for one in () if self.optimizers else self.objects:
             if _has_optimizer(state_of(one)):
                 raise ValueError(
                     f"this {type(one).__name__} holds an optimizer. Pass the model and the "
@@ -246,7 +246,7 @@ class Parts:
         weights.append(pack((loose, trains, brief, reduced, modes, self._places()), "parameters"))
         rest = [self._settings.capture(), self._dicts.capture(self._others)]
         rest.append(pack(self.gradients.present(), "gradients"))
-        rest += map(read_state, self._objects)
+        rest += map(read_state, self.objects)
         return Capture(self.shard, weights, rest, self._statistics(weights[: len(self.modules)]))
 
     def capture_apart(self) -> Capture:
@@ -313,7 +313,7 @@ class Parts:
         self._settings.load(settings)
         self.gradients.clear(unpack(gradients, {}, to_gpu=False))
         # An object comes before the dicts if they refer to it. Otherwise it may refer to them.
-        objects = dict(enumerate(pairs(self._objects, states)))
+        objects = dict(enumerate(pairs(self.objects, states)))
         for number in sorted({path[1] for path in targets(dicts) if path[0] == "objects"}):
             self._load_object(*objects.pop(number), as_built=as_built)
         self._dicts.load(dicts, self._others)
@@ -326,14 +326,14 @@ class Parts:
 
     def differences(self, values: list[Packed]) -> int:
         """Return a bit for each object whose state is not the one in these values of `rest`."""
-        objects = enumerate(pairs(self._objects, values[3:]))
+        objects = enumerate(pairs(self.objects, values[3:]))
         return sum({_bit(at) for at, (one, sent) in objects if not is_equal(read_state(one), sent)})
 
     def note_differences(self, bits: int) -> None:
         """Another rank loads these objects, so this one must too. A loader that was read before
         the loop would otherwise begin anew here, and continue there.
         """
-        for at, one in enumerate(self._objects):
+        for at, one in enumerate(self.objects):
             if bits & _bit(at):
                 self._as_built[id(one)] = b""
 
@@ -352,7 +352,7 @@ class Parts:
             "buffers": [dict(one.named_buffers()) for one in self.modules],
             "param_groups": [one.param_groups for one in self.optimizers],
             "optimizers": [one.state_dict() for one in self.optimizers],
-            "objects": [state_of(one) for one in self._objects],
+            "objects": [state_of(one) for one in self.objects],
         }
 
     def forget_iteration(self) -> None:

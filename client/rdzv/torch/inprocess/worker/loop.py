@@ -21,6 +21,7 @@ from rdzv.exits import is_success, raised_by_signal
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.channel import Did
+from rdzv.torch.inprocess.checks.collectives import refuse_collectives
 from rdzv.torch.inprocess.checks.drift import Rates, Seeds, Weights
 from rdzv.torch.inprocess.checks.forgotten import check_forgotten, check_leftovers
 from rdzv.torch.inprocess.checks.origin import check_worker_count
@@ -286,6 +287,8 @@ class _Trainer(Ordinary):
         has_trained = self._state.has_begun and self._state.version != BUILT
         if load is not None and self._state.version <= BUILT:
             self._link.handlers.mute_if_any()
+        if not self._state.has_begun:
+            refuse_collectives(parts)
         source = self._state.restore(parts, load, rebuilt=rebuilt)
         jump, broke = self._link.laps.begin(parts.given_dicts), self._link.stay.retries > 0
         check_together(self._courier, jump if source == "memory" else None, broke=broke)
