@@ -150,6 +150,7 @@ def test_a_state_may_ask_for_its_world_and_a_checkpoint_need_not_be_sendable(
     first.logs("every change will restart the workers: elastic() cannot send dicts[0]['at']")
     job.trains([first])
     assert (first.last("world")["step"], len(first.events("load"))) == (1000, 2)
+    job.trains([first, job.add(role, environment=barrier)])
 
 
 def test_each_node_of_a_new_command_is_told_whose_state_it_gets(cluster: Cluster) -> None:

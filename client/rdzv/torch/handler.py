@@ -379,7 +379,8 @@ class RdzvHandler(RendezvousHandler):
         """Wait for a generation, or return None if the workers should warm up first."""
         if self._join.needs_restart:
             return self._join.take()
-        if self._elastic == "no":
+        # After a fall-back, nodes that warmed up in turn would restart each other without end.
+        if self._elastic == "no" or (self._supervisor is not None and self._supervisor.fell_back):
             return self._node.join()
         if self._elastic == "auto" and self._join.stage is None:
             with contextlib.suppress(WarmUpFirst):

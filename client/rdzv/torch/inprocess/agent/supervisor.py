@@ -75,6 +75,8 @@ class Supervisor:
         self._save_s = max(pool.shutdown_s, timeout_s) + STOPPING_S
         self.left = ""
         """The reason why the node has left the job. The agent must then exit."""
+        self.fell_back = False
+        """The workers called `elastic`, but had to go on as ordinary ones."""
         self._in_charge: Latch[bool] = Latch()
         """The last worker to attach races with an agent that sees a change. The first one wins."""
         self._departure = Departure(pool)
@@ -220,8 +222,8 @@ class Supervisor:
                 self._shut(generation, why)
                 generation = self._rejoin(reason, why)
         except DetachedError as detached:
-            self._detached = True
-            if str(detached):
+            self._detached, self.fell_back = True, bool(str(detached))
+            if self.fell_back:
                 self._log(logging.WARNING, f"every change will restart the workers: {detached}")
         except FailedError as failure:
             self._failure = str(failure)
