@@ -464,7 +464,7 @@ class Welcome(Reply, frozen=True, kw_only=True):
     """The secret that a later `resume` of this session needs."""
     resumed: bool = False
     lease_ms: Ms = 0
-    """The lease that the server granted. The client sends three heartbeats per lease."""
+    """The lease that the server granted. The client sends at least three heartbeats in each."""
     challenge: bytes = b""
     """If set, the session is not open yet, the other fields are empty, and the client must send
     `authenticate`.

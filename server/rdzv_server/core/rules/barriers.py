@@ -94,9 +94,8 @@ def expire_round(tables: Tables, serial: int) -> None:
 
 def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> None:
     """Withdraw an ended session from `count` rounds, and break other rounds that it is in."""
-    counted = run.barriers.waiting()
-    tables.note_search(len(counted))
-    for barrier in counted:
+    tables.note_search(len(run.barriers))
+    for barrier in run.barriers.waiting():
         if session.id in barrier.arrivals:
             barrier.withdraw(session.id)
             if not barrier.arrivals:
@@ -106,9 +105,9 @@ def withdraw_session(tables: Tables, run: Run, session: Session, why: str) -> No
     if generation is None or not session.parked:
         return
     member = generation.rank_of.get(session.id, session.rank)
-    waiting, broken = generation.barriers.waiting(), []
-    tables.note_search(len(waiting))
-    for barrier in waiting:
+    broken = []
+    tables.note_search(len(generation.barriers))
+    for barrier in generation.barriers.waiting():
         arrival = barrier.arrivals.get(member)
         if arrival is not None and arrival.session is session and barrier.terms is not None:
             who = caller_name(session, arrival.member, barrier.terms)

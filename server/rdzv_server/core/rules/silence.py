@@ -228,13 +228,16 @@ def _last_heard_at(tables: Tables, lease_s: float = math.inf) -> float:
 
 
 def _note_exchanges(tables: Tables) -> None:
-    """Sample the same witnesses as `_last_heard_at`. Requests are too many to look at each."""
+    """Sample the same witnesses as `_last_heard_at`. Requests are too many to look at each.
+
+    A server that is cut off samples all, or single heartbeats of one run could hide the proof.
+    """
     state = tables.silence
     for one in _witnesses(tables):
         if one.seen_since_start and one.heard_at >= one.sampled_at + EXCHANGE_S:
             state.exchanged_at = max(state.exchanged_at, one.sampled_at)
             one.sampled_at = one.heard_at
-        if tables.t - one.heard_at < JUST_NOW_S:
+        if state.since is None and tables.t - one.heard_at < JUST_NOW_S:
             break
 
 

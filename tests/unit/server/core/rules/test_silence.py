@@ -314,18 +314,25 @@ def test_a_long_lease_delays_a_failover_but_cannot_prevent_it(lab: Lab, nodes: l
     assert out_of_reach(lab.core.tables)
 
 
-@pytest.mark.parametrize("lease_s", [300, 3600])
+@pytest.mark.parametrize(("lease_s", "masks"), [(300, False), (3600, False), (600, True)])
 def test_silent_neighbours_cause_no_failover_while_a_long_lease_beats(
-    lab: Lab, lease_s: float
+    lab: Lab, lease_s: float, masks: bool
 ) -> None:
+    older = [
+        lab.node(f"m{number}", run="masks", lease_s=3600, rules=policy(1)).join()
+        for number in range(228 * masks)
+    ]
     healthy = lab.node("a", lease_s=lease_s, rules=policy(1)).join()
-    for second in range(300):
+    for second in range(140):
         if not silence.cut_off_s(lab.core.tables) and second % 5 == 0:
             for name in "xy":
                 lab.node(name, run=f"other{second}", lease_s=3, rules=policy(2)).join()
-        if second % INTERVAL_S_MAX == 0:
+        if second % INTERVAL_S_MAX == 20:
             healthy.beat()
-        lab.advance(1)
+        for _ in range(2):
+            if older:
+                older.pop().beat()
+            lab.advance(0.5)
         assert not out_of_reach(lab.core.tables)
     assert lab.reported("all_nodes_silent")
 
