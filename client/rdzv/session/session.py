@@ -320,9 +320,7 @@ class ClientSession:
             case msg.ViewChanged(view=view):
                 self._note(self.cache.take(view))
             case msg.Progress():
-                self._stands_by = message if message.standby else None
-                if message.standby:  # The server knows the job again.
-                    self._stood_by = None
+                self._note_standing(message)
                 self._events.append(message)
             case msg.Notice() | msg.NcclRevoked():
                 self._events.append(message)
@@ -461,6 +459,13 @@ class ClientSession:
             if not self._in_flight.queues(request_id):
                 self._send(request_id, message)
         self._send_queued()
+
+    def _note_standing(self, news: msg.Progress) -> None:
+        if news.standby:  # The server knows the job again.
+            self._stood_by = None
+        elif self._stands_by is not None:  # Its job restarts, and may yet be closed.
+            self._stood_by = replace(self._stands_by, joined=0)
+        self._stands_by = news if news.standby else None
 
     def _current(self, join: msg.Join) -> msg.Join:
         """Bring a join up to date. It may have been made for a connection to another server."""

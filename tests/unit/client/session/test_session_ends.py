@@ -39,6 +39,16 @@ def test_a_standby_tells_an_empty_server_how_many_nodes_had_ranks(
     assert [(online.ask(), JOIN)] == online.sent()
 
 
+def test_a_standby_remembers_its_job_while_that_restarts(online: Driver) -> None:
+    join_id, fence = online.ask(), joined().fence
+    news = msg.Progress(joined=3, min_nodes=3, max_nodes=3)
+    online.receive(0, replace(news, standby=True, stands_by_for=fence))
+    online.receive(0, news)
+    online.drop()
+    online.receive(online.connect()[0][0], error(ErrorCode.SESSION_LOST))
+    assert online.greet(online.sent()[0][0]) == [(join_id, replace(JOIN, stood_by_for=fence))]
+
+
 def test_a_standby_stops_telling_that_once_the_server_knows_the_job(online: Driver) -> None:
     stands_by = msg.Progress(joined=3, min_nodes=3, max_nodes=3, standby=True)
     join_id = online.ask()
