@@ -23,6 +23,9 @@ _reason = click.option(
 )
 _yes = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
+CHOICES_MAX = 4
+"""A longer list of hosts is shortened, because one run can make it megabytes long."""
+
 
 @click.command()
 @click.argument("run")
@@ -185,9 +188,10 @@ def _find(target: Target, nodes: list[str]) -> tuple[dict[str, list[str]], list[
     for node in nodes:
         skipped = [run for run, here in found.items() if node in here and (run, node) not in exact]
         if skipped and not one_host(fitting := same_host(node, sorted(hosts))):
-            hosts_named = " or ".join(fitting) if len(fitting) == 2 else f"any of {fold(fitting)}"
+            is_short = len(fitting) <= CHOICES_MAX
+            choice = " or ".join(fitting) if is_short else f"any of {fold(fitting)}"
             unclear.append(
-                f"{node} could be {hosts_named}, so it is left as it is in run {fold(skipped)}"
+                f"{node} could be {choice}, so it is left as it is in run {fold(skipped)}"
             )
             for run in skipped:
                 found[run] = [one for one in found[run] if one != node]

@@ -113,6 +113,13 @@ def test_a_run_with_similar_host_names_holds_up_no_other(
     assert f"{name}.x or {name}.y, so it is left as it is in run qwen" in result.output
 
 
+def test_a_long_list_of_similar_hosts_is_shortened(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(HOSTS, "qwen", [f"e.{a}{b}" for a in "vwxyz" for b in "vwxyz"])
+    assert "e.xw and 13 more, so it is left" in rdzv(server, "drain e --yes").output
+
+
 def test_each_unclear_name_is_shown_and_the_clear_ones_are_drained(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
