@@ -148,8 +148,9 @@ def test_a_state_may_ask_for_its_world_and_a_checkpoint_need_not_be_sendable(
     first.wait_for("dated")
     second.kill()
     first.logs("every change will restart the workers: elastic() cannot send dicts[0]['at']")
+    first.wait_for("load", count=3)  # It restarts once more, into a world that is not elastic.
     job.trains([first])
-    assert (first.last("world")["step"], len(first.events("load"))) == (1000, 2)
+    assert (first.last("world")["step"], len(first.events("load"))) == (1000, 3)
     job.trains([first, job.add(role, environment=barrier)])
 
 

@@ -224,6 +224,7 @@ class Supervisor:
         except DetachedError as detached:
             self._detached, self.fell_back = True, bool(str(detached))
             if self.fell_back:
+                self._restart = self._pool.world > 0  # The server takes this world for elastic.
                 self._log(logging.WARNING, f"every change will restart the workers: {detached}")
         except FailedError as failure:
             self._failure = str(failure)

@@ -17,6 +17,13 @@ NAMESPACES = ("c10d", "_c10d_functional")
 class _Refusing(TorchDispatchMode):
     """It holds only for this thread, and stops a collective before that sends anything."""
 
+    supports_higher_order_operators = True
+
+    @classmethod
+    def ignore_compile_internals(cls) -> bool:
+        """Otherwise torch would give up for good on a compiled function that it meets here."""
+        return True
+
     def __init__(self, owner: str) -> None:
         super().__init__()
         self._owner = owner

@@ -222,8 +222,7 @@ class TrainingState:
         self._rebuilt, self.unsendable = rebuilt, ""
         if self.version == OUTDATED and load is not None and not self.has_begun:
             self.version = BUILT  # A spare's objects are as good as new.
-        if self._capture is None:
-            self._capture = parts.capture()
+        self._capture = self._capture or self._capture_anew(parts)
         offers = self._gather(self._capture.shard, parts)
         newest = max(offer.version for offer in offers)
         handover = choose(offers)
@@ -237,7 +236,7 @@ class TrainingState:
             if not rebuilt and any(one.version == OUTDATED for one in offers):
                 raise StateLostError
             offers, rebuilt = self._load(parts, load, rebuilt), False
-            handover = choose(offers)
+            handover = None if self.unsendable else choose(offers)
         if handover is None and not self.unsendable:
             raise StateLostError
         received = handover is not None and self._hand_over(parts, offers, handover, rebuilt)
@@ -248,6 +247,14 @@ class TrainingState:
         holders = [one.needs for one in offers].count(shard := parts.shard)
         self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
         return ("peer" if received else "memory") if live else "checkpoint"
+
+    def _capture_anew(self, parts: Parts) -> Capture:
+        try:
+            return parts.capture()
+        except (TypeError, ValueError):
+            if self.version == TORN and not self._rebuilt:  # The last world ended during `load`.
+                raise StateLostError from None
+            raise
 
     def _load(self, parts: Parts, load: Callable[[], object], rebuilt: bool) -> list[Offer]:
         """Return to the checkpoint, and return what the ranks have then."""
@@ -261,18 +268,18 @@ class TrainingState:
         try:
             self._capture = parts.capture()
         except (TypeError, ValueError) as error:
-            return self._offer_nothing(parts, error, is_torn)
-        self.version = TORN if is_torn else BUILT
-        return self._gather(parts.shard, parts)
-
-    def _offer_nothing(self, parts: Parts, error: Exception, is_torn: bool) -> list[Offer]:
-        """If all ranks have loaded such a state, each keeps its own, as in an ordinary job."""
-        mine = Offer(TORN if is_torn else UNSENDABLE, parts.shard, parts.shard)
-        offers = [Offer(*row) for row in self._courier.gather(mine)]
-        if any(one.version == BUILT for one in offers):  # The ranks have read different files.
-            raise error
-        if all(one.version == UNSENDABLE for one in offers):
-            self.unsendable = str(error)
+            if is_torn:
+                raise StateLostError from None
+            mine = Offer(UNSENDABLE, parts.shard, parts.shard)
+            offers, why = [Offer(*row) for row in self._courier.gather(mine)], str(error)
+        else:
+            self.version = TORN if is_torn else BUILT
+            offers, why = self._gather(parts.shard, parts), "another rank's state cannot be sent"
+        versions = {one.version for one in offers}
+        if UNSENDABLE in versions:  # Each rank keeps what it has loaded, as in an ordinary job.
+            if TORN in versions:
+                raise StateLostError
+            self.unsendable, self._capture = why, None
         return offers
 
     def _gather(self, has: int, parts: Parts) -> list[Offer]:

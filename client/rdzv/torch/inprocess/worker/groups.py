@@ -93,8 +93,9 @@ def is_collective_error(error: BaseException | None, *, wrapped: bool = True) ->
     from_gloo = isinstance(error, RuntimeError) and _GLOO.search(str(error))
     if from_gloo or isinstance(error, dist.DistError | WorldEnded | _PEER_IS_GONE):
         return True
-    if isinstance(error, _ERROR_GROUP):  # asyncio's TaskGroup raises one.
-        return all(is_collective_error(one, wrapped=wrapped) for one in error.exceptions)
+    inner = error.exceptions if isinstance(error, _ERROR_GROUP) else ()  # As from a TaskGroup.
+    if inner and all(is_collective_error(one, wrapped=wrapped) for one in inner):
+        return True
     return (
         wrapped
         and is_collective_error(error.__context__)

@@ -302,6 +302,8 @@ class _Trainer(Ordinary):
             self.is_ordinary = True
             self._end(Did.DETACH, self._state.unsendable)
             return source
+        if self._state.unsendable:
+            super().restore(parts, None, rebuilt=rebuilt)
         self._resumed = source != "checkpoint" and bool(parts.optimizers)
         self._caches.share(parts, rebuilt=rebuilt)
         self._gate.guard(parts)

@@ -140,15 +140,36 @@ def test_a_repeated_load_advances_a_scheduler_exactly_once(
     assert ("did not set the ExponentialLR" in caplog.text) == (again != "loads")
 
 
-@pytest.mark.parametrize("other", [UNSENDABLE, TORN, BUILT])
-def test_ranks_keep_what_they_loaded_only_if_none_can_send_it(courier: Mock, other: int) -> None:
+@pytest.mark.parametrize(
+    ("own_value", "other"),
+    [(object(), UNSENDABLE), (object(), BUILT), (1, UNSENDABLE), (object(), TORN)],
+    ids=["both", "this", "other", "torn"],
+)
+def test_whole_ranks_keep_what_they_loaded_if_one_cannot_send_it(
+    courier: Mock, own_value: object, other: int
+) -> None:
     own, progress = exchange.TrainingState(courier), dict[str, object]()
 
     def load() -> None:
-        progress["odd"] = object()
+        progress["odd"] = own_value
         courier.gather = lambda row: [list(row), [other, *row[1:]]]
 
-    outcomes = {TORN: exchange.StateLostError, BUILT: TypeError}
-    with pytest.raises(outcomes[other]) if other in outcomes else contextlib.nullcontext():
+    with pytest.raises(exchange.StateLostError) if other == TORN else contextlib.nullcontext():
         assert own.restore(Parts((progress,)), load, rebuilt=False) == "checkpoint"
-    assert ("cannot send dicts[0]['odd']" in own.unsendable) == (other == UNSENDABLE)
+    assert bool(own.unsendable) == (other != TORN)
+    courier.send.assert_not_called()
+
+
+def test_a_world_that_ends_during_such_a_load_costs_only_a_free_restart(courier: Mock) -> None:
+    progress, gather = dict[str, object](), courier.gather
+    own, parts = exchange.TrainingState(courier), Parts((progress,))
+
+    def load() -> None:
+        progress["odd"] = object()
+        courier.gather = Mock(side_effect=ConnectionError)
+
+    with pytest.raises(ConnectionError):
+        own.restore(parts, load, rebuilt=False)
+    courier.gather = gather
+    with pytest.raises(exchange.StateLostError):
+        own.restore(parts, load, rebuilt=False)

@@ -35,10 +35,14 @@ pytestmark = pytest.mark.torch
 
 def test_the_loss_of_a_peer_is_told_from_a_mistake_of_the_script() -> None:
     assert is_collective_error(RuntimeError("Ranks 1 failed to pass monitoredBarrier in 9 ms"))
-    assert is_collective_error(broken := errors.BarrierBroken("rank 1 is gone"))
+    broken = errors.BarrierBroken("rank 1 is gone")
+    assert is_collective_error(broken)
     if group := getattr(builtins, "ExceptionGroup", None):
         assert is_collective_error(group("tasks", [broken]))
-        assert not is_collective_error(group("tasks", [broken, KeyError()]))
+        mixed = group("tasks", [broken, KeyError()])
+        assert not is_collective_error(mixed)
+        mixed.__context__ = broken
+        assert is_collective_error(mixed)
     assert not is_collective_error(errors.BarrierMismatch("the members differ"))
     assert not is_collective_error(RuntimeError("out of memory"))
 
