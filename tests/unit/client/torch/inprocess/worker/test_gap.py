@@ -94,6 +94,7 @@ def test_the_gap_begins_at_once_if_the_script_has_destroyed_its_group(
 
 
 @pytest.mark.filterwarnings("ignore:.*save in a single process")
+@pytest.mark.skipif("no_dist" not in inspect.signature(dcp.save).parameters, reason="torch 2.6")
 @pytest.mark.parametrize("ending", ["completion", "a loss", "Ctrl-C"])
 def test_the_wait_for_the_end_without_a_group_allows_only_a_lone_save_in_the_background(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ending: str
