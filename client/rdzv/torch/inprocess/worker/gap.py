@@ -12,9 +12,11 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import NoReturn
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
 
 from rdzv.torch.inprocess.patches.checkpoints import abandon_staged_saves, pin_checkpoints
 
@@ -54,10 +56,15 @@ class Gap:
     def __init__(self) -> None:
         self._place: tuple[int, int] | None = None
         """The rank and size of the aborted world."""
+        self._ranks: WeakKeyDictionary[dist.ProcessGroup, dict[int, int]] = WeakKeyDictionary()
+        """The members of its groups."""
         self._refuses_saves = False
 
     def note_abort(self) -> None:
-        self._place = self._place or (dist.get_rank(), dist.get_world_size())
+        if self._place is None:
+            self._place = dist.get_rank(), dist.get_world_size()
+            known = list(c10d._world.pg_group_ranks.items())  # It also lists other ranks' groups.
+            self._ranks.update(one for one in known if isinstance(one[0], dist.ProcessGroup))
 
     def begin(self) -> None:
         """Call this before the default group goes. None can stand in while the next is created."""
@@ -98,10 +105,14 @@ class Gap:
 
     @contextlib.contextmanager
     def lending_a_group(self) -> Iterator[None]:
-        """Let the script's `state_dict()` methods see the rank and size of the last world."""
+        """Let the script's `state_dict()` methods see their ranks in the last world's groups."""
         assert self._place is not None, "a state without a world"
         _init_dead_group(*self._place)
         try:
+            for group, ranks in self._ranks.items():
+                c10d._world.pg_group_ranks[group] = ranks
+                if group.group_name not in c10d._world.pg_names.values():
+                    c10d._register_process_group(group.group_name, group)  # A mesh has only names.
             yield
         except dist.DistError as error:
             raise ValueError(
@@ -112,6 +123,7 @@ class Gap:
 
     def end(self) -> None:
         self._place, self._refuses_saves = None, False
+        self._ranks.clear()
         vars(torch._C)["_log_api_usage_once"] = _report_use
 
     def end_for_good(self, init_alone: Callable[[], None]) -> None:

@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from torch.distributed.device_mesh import DeviceMesh
 
 from rdzv.torch.inprocess.worker.gap import Gap
 from rdzv.torch.inprocess.worker.groups import is_collective_error
@@ -142,3 +143,20 @@ def test_a_shared_save_that_is_staged_only_after_the_end_of_its_group_fails(
     staging.set_result({"w": torch.ones(1)})
     assert (saved.exception(TIMEOUT_S) is None) == no_dist
     assert (tmp_path / ".metadata").exists() == no_dist
+
+
+def test_the_groups_and_meshes_of_the_last_world_can_be_asked_for_a_rank() -> None:
+    gap = Gap()
+    init_alone()
+    groups = [dist.group.WORLD, dist.new_group([0])]
+    meshes = [DeviceMesh.from_group(one, "cpu") for one in groups]
+    gap.note_abort()
+    dist.destroy_process_group()
+    with gap.lending_a_group():
+        assert [dist.get_rank(one) for one in groups] == [0, 0]
+        assert [one.get_local_rank() for one in meshes] == [0, 0]
+    init_alone()  # The next world's groups have the same names.
+    try:
+        assert dist.new_group([0]).group_name == groups[1].group_name
+    finally:
+        dist.destroy_process_group()
