@@ -463,7 +463,7 @@ class ClientSession:
     def _note_standing(self, news: msg.Progress) -> None:
         if news.standby:  # The server knows the job again.
             self._stood_by = None
-        elif self._stands_by is not None:  # Its job restarts, and may yet be closed.
+        elif self._stands_by and not self._stood_by:  # Its job restarts, and may yet be closed.
             self._stood_by = replace(self._stands_by, joined=0)
         self._stands_by = news if news.standby else None
 

@@ -49,6 +49,17 @@ def test_a_standby_remembers_its_job_while_that_restarts(online: Driver) -> None
     assert online.greet(online.sent()[0][0]) == [(join_id, replace(JOIN, stood_by_for=fence))]
 
 
+def test_a_standby_tells_a_second_empty_server_what_it_told_the_first(online: Driver) -> None:
+    join_id, news = online.ask(), msg.Progress(joined=3, min_nodes=3, max_nodes=3)
+    online.receive(0, replace(news, standby=True))
+    for epoch in (8, 9):
+        online.drop()
+        online.receive(online.connect()[0][0], error(ErrorCode.UNKNOWN_EPOCH))
+        sent = online.greet(online.sent()[0][0], epoch=epoch)
+        assert sent == [(join_id, replace(JOIN, stood_by=3))]
+        online.receive(0, replace(news, joined=1))
+
+
 def test_a_standby_stops_telling_that_once_the_server_knows_the_job(online: Driver) -> None:
     stands_by = msg.Progress(joined=3, min_nodes=3, max_nodes=3, standby=True)
     join_id = online.ask()
