@@ -67,7 +67,8 @@ SQLite. With Python's 5 ms, a write beside eight busy runs takes two to three ti
 
 STEP_DOWNS_PER_HOUR = 10
 """The nodes may really be dead, and only a leader that stays can expire them. Ten terms outlast the
-five minutes in which clients try to reconnect.
+five minutes in which clients try to reconnect. A term that has served nodes may always end, because
+a tenant can use up these ten while the cluster is idle.
 """
 
 ALERT_S = 180.0
@@ -158,6 +159,8 @@ class Term:
         self._server: Server | None = None
         self._redirector: Redirector | None = None
         self._metrics: Metrics | None = None
+        self._stays = False
+        """It has logged that it no longer steps down."""
         self._cluster = join_cluster(self._config, process.access.etcd, process.owed_leases)
         self._reloader = process.access.reloader(*process.level_files)
 
@@ -249,7 +252,8 @@ class Term:
         self._announce(identity.epoch)
         if self._cluster is not None:
             cluster, self._process.last_shard = self._cluster, self._cluster.shard
-            server.out_of_reach = lambda: self._step_down(lead, "its network, firewall and tokens")
+            suspect = "its network, firewall and tokens"
+            server.out_of_reach = lambda: self._step_down(server.tables, lead, suspect)
             log.event("leading", address=cluster.address, epoch=identity.epoch, shard=cluster.shard)
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.freeze()  # these objects are permanent, so full collections can skip them
@@ -269,13 +273,20 @@ class Term:
             if lead.stepped_down:
                 self._process.gave_up_at = time.monotonic()
 
-    def _step_down(self, lead: Lead, suspect: str) -> None:
+    def _step_down(self, tables: Tables, lead: Lead, suspect: str) -> None:
         """Give up leadership, because no node reaches this server. They may reach another."""
         process, now = self._process, time.monotonic()
         recent = [at for at in process.stepped_down_at if at > now - 3600]
-        if len(recent) < STEP_DOWNS_PER_HOUR and not lead.over.is_set():
+        why = f"no node reaches it; check {suspect}"
+        if lead.over.is_set():
+            return
+        if len(recent) < STEP_DOWNS_PER_HOUR or silence.has_served(tables):
             process.stepped_down_at = [*recent, now]
-            lead.end(f"no node reaches it; check {suspect}", step_down=True)
+            lead.end(why, step_down=True)
+        elif not self._stays:
+            self._stays = True
+            text = f"it has stepped down {len(recent)} times in an hour; the nodes may be gone"
+            log.event("stays_leader", "warning", reason=why, text=text)
 
     async def _watch(self, server: Server, lead: Lead) -> None:
         """Step down if all nodes are disconnected because a proxy in front of this server died."""
@@ -286,7 +297,8 @@ class Term:
             elif not silence.deserted(server.tables):
                 await own.try_holding(cluster.address)
             elif await _is_cut_off(server, own, cluster.address):
-                self._step_down(lead, f"why {cluster.address} (--advertise) refuses connections")
+                suspect = f"why {cluster.address} (--advertise) refuses connections"
+                self._step_down(server.tables, lead, suspect)
             pause_s = CHECK_S if own.reached else RETRY_S
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(lead.over.wait(), pause_s)

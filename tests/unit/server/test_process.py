@@ -4,16 +4,18 @@ import asyncio
 import contextlib
 import subprocess
 import sys
+import time
 from unittest.mock import Mock
 
 import pytest
 
 from rdzv_server.config import Config
 from rdzv_server.net.admission import Admission
-from rdzv_server.process import Process, Term, _is_cut_off
+from rdzv_server.process import STEP_DOWNS_PER_HOUR, Process, Term, _is_cut_off
 from rdzv_server.startup import Resources, ServerAccess
+from rdzv_server.storage.base import Lead
 from rdzv_server.systemd import Notifier
-from tests.lab import Lab
+from tests.lab import Lab, beat_all
 from tests.ports import free_port
 from tests.unit.server.net.waiting import PATIENCE_S
 
@@ -88,3 +90,18 @@ main()
 def test_a_signal_between_two_terms_stops_the_server(loop: str, when: str) -> None:
     flags = ["--state", "memory", "--port", "0", "--http-port", "off", "--loop", loop]
     subprocess.run([sys.executable, "-c", BETWEEN_TERMS, *flags, when], check=True, timeout=60)
+
+
+@pytest.mark.parametrize(("served_s", "steps_down"), [(5, False), (65, True)])
+async def test_used_up_step_downs_do_not_hold_a_leader_that_has_served_nodes(
+    served_s: float, steps_down: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config, lead, lab = Config(), Lead(), Lab()
+    process = Process(config, ServerAccess(config), [])
+    process.stepped_down_at = [time.monotonic()] * STEP_DOWNS_PER_HOUR
+    term = Term(process, Mock(connections_max=100, port=1))
+    beat_all(lab, [lab.node("a")], served_s)
+    for _ in range(2):
+        term._step_down(lab.core.tables, lead, "its network")
+    assert lead.stepped_down == steps_down
+    assert capsys.readouterr().err.count("event=stays_leader") == (not steps_down)

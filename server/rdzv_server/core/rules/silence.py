@@ -52,6 +52,9 @@ after five minutes, so it may do that only for this long.
 VISIT_S = 10.0
 """A command such as `rdzv kv` is over by then. It may come from another network than the nodes."""
 
+SERVED_S = 60.0
+"""A tenant that fakes a silence after each such time causes a failover about once a minute."""
+
 CUT_OFF_S_MAX = 300.0
 """Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
 
@@ -152,6 +155,12 @@ def out_of_reach(tables: Tables) -> bool:
     is_late = any(one.seen_since_start or silent_s >= one.lease_s for one in _witnesses(tables))
     is_quiet = waited_s >= QUIET_S_MAX and tables.t - _last_heard_at(tables) >= OUTAGE_S
     return is_quiet or (is_late and none_connected(tables))
+
+
+def has_served(tables: Tables) -> bool:
+    """Return True if this server has heard one of the present nodes over a longer time."""
+    heard = (one for one in _witnesses(tables) if one.seen_since_start)
+    return any(one.heard_at >= one.opened_at + SERVED_S for one in heard)
 
 
 def none_connected(tables: Tables) -> bool:
