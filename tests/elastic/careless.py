@@ -1,5 +1,6 @@
 """Training scripts that leave things undone: files open, objects unfreed, logging unset."""
 
+import contextlib
 import gc
 import os
 import time
@@ -16,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from rdzv.torch import elastic
 from tests.elastic.trainer import PACE_S
 from tests.kit.roles import EVENTS, report
+from tests.kit.wait import TIMEOUT_S, until
 
 
 def train(*, rebuilt: bool) -> list[weakref.ref[Any]]:
@@ -52,14 +54,24 @@ class Sized:
 
 
 def keeps_odd_state(**_: object) -> None:
-    """From the step at which the test asks for it, state and checkpoint have a date."""
+    """From the step at which the test asks for it, state and checkpoint have a date.
+
+    After it has loaded one, the starts of that node wait until the test deletes `slow`.
+    """
     model, progress = torch.nn.Linear(1, 1), dict[str, Any](step=0)
     optimizer = torch.optim.SGD(model.parameters())
     dated = Path(os.environ[EVENTS]).with_name("dated")
 
+    slow, may_be_slow = dated.with_name("slow"), "MAY_BE_SLOW" in os.environ
+    if may_be_slow and slow.exists() and slow.read_text():
+        report("slow")
+        until(lambda: not slow.exists(), 3 * TIMEOUT_S, "the test lets it start")
+
     def load() -> None:
         report("load")
         if dated.exists():
+            with contextlib.suppress(FileNotFoundError), slow.open("r+") as file:
+                file.write("from now on")
             progress.update(step=1000, at=date.min)
 
     dist.init_process_group("gloo")

@@ -154,6 +154,22 @@ def test_a_state_may_ask_for_its_world_and_a_checkpoint_need_not_be_sendable(
     job.trains([first, job.add(role, environment=barrier)])
 
 
+def test_a_node_remembers_its_fall_back_if_a_newcomer_interrupts_its_start(
+    cluster: Cluster,
+) -> None:
+    job = Job(cluster, "1:2", restarts=0, conf={"last_call_timeout": "0", "elastic": "yes"})
+    role, slow = "careless:keeps_odd_state", cluster.folder / "slow"
+    for path in (slow, cluster.folder / "dated"):
+        path.touch()
+    first = job.add(role, environment={"MAY_BE_SLOW": "1"})
+    first.wait_for("slow")
+    second = job.add(role)
+    until(lambda: len(first.events("slow")) == 2, TIMEOUT_S, "the newcomer restarts it")
+    assert first.log.count("this node joins once its workers run") == 1
+    slow.unlink()
+    job.trains([first, second])
+
+
 def test_each_node_of_a_new_command_is_told_whose_state_it_gets(cluster: Cluster) -> None:
     job, path = Job(cluster, "1:2", conf={"elastic": "yes"}), script(cluster, "train.py")
     old = job.add(command=[path, "--lr=1"])

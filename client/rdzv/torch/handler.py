@@ -184,6 +184,8 @@ class RdzvHandler(RendezvousHandler):
         self._supervisor: Supervisor | None = None
         self._failure = ""
         """Elastic workers have failed, and no step is known to have followed."""
+        self._is_ordinary = False
+        """Its workers have fallen back. Nodes that warmed up in turn would restart each other."""
         self._shutdown_s = shutdown_timeout_s()
         self._warm_up_port: ReservedPort | None = None
         atexit.register(self._at_exit)
@@ -379,8 +381,7 @@ class RdzvHandler(RendezvousHandler):
         """Wait for a generation, or return None if the workers should warm up first."""
         if self._join.needs_restart:
             return self._join.take()
-        # After a fall-back, nodes that warmed up in turn would restart each other without end.
-        if self._elastic == "no" or (self._supervisor is not None and self._supervisor.fell_back):
+        if self._elastic == "no" or (self._is_ordinary and self._join.stage is None):
             return self._node.join()
         if self._elastic == "auto" and self._join.stage is None:
             with contextlib.suppress(WarmUpFirst):
@@ -473,6 +474,7 @@ class RdzvHandler(RendezvousHandler):
         if self._supervisor is not None:
             self._supervisor.close(outlast=self._shutdown_s > 0)
             self._failure = self._supervisor.open_failure(self._failure)
+            self._is_ordinary = self._supervisor.is_ordinary(self._is_ordinary)
         if self._warm_up_port is not None:
             self._warm_up_port.release()
             self._warm_up_port = None

@@ -10,8 +10,6 @@ import math
 import time
 from collections.abc import Callable
 
-import msgspec
-
 from rdzv import operations
 from rdzv.blocking import Generation
 from rdzv.engine.background import LazyThread
@@ -23,6 +21,7 @@ from rdzv.torch.inprocess.agent.endings import ClosedError, DetachedError, Faile
 from rdzv.torch.inprocess.agent.entry import EntryDeadline, Limit
 from rdzv.torch.inprocess.agent.joins import BackgroundJoin
 from rdzv.torch.inprocess.agent.pool import Pool
+from rdzv.torch.inprocess.agent.requests import Requests
 from rdzv.torch.inprocess.agent.retries import Retries
 from rdzv.torch.inprocess.agent.shapes import (
     PAUSE_KEY,
@@ -75,7 +74,8 @@ class Supervisor:
         self._save_s = max(pool.shutdown_s, timeout_s) + STOPPING_S
         self.left = ""
         """The reason why the node has left the job. The agent must then exit."""
-        self.fell_back = False
+        self._server = Requests(node.engine, pool.wake, timeout_s)
+        self._fell_back = False
         """The workers called `elastic`, but had to go on as ordinary ones."""
         self._in_charge: Latch[bool] = Latch()
         """The last worker to attach races with an agent that sees a change. The first one wins."""
@@ -168,6 +168,10 @@ class Supervisor:
             return self._failure
         return "" if self._outdated else earlier
 
+    def is_ordinary(self, earlier: bool) -> bool:
+        """Return True if this node's workers have fallen back, and none were elastic since."""
+        return self._fell_back or (earlier and self._up is None)
+
     def crashing_since(self, earlier: float) -> float:
         """Return since when supervisors have crashed without a step in between, or infinity."""
         if not self.crash:
@@ -222,8 +226,8 @@ class Supervisor:
                 self._shut(generation, why)
                 generation = self._rejoin(reason, why)
         except DetachedError as detached:
-            self._detached, self.fell_back = True, bool(str(detached))
-            if self.fell_back:
+            self._detached, self._fell_back = True, bool(str(detached))
+            if self._fell_back:
                 self._restart = self._pool.world > 0  # The server takes this world for elastic.
                 self._log(logging.WARNING, f"every change will restart the workers: {detached}")
         except FailedError as failure:
@@ -296,7 +300,9 @@ class Supervisor:
         generation.lifetime.ended.then(pool.wake)
         generation.lifetime.over.then(pool.wake)
         asked, state = (
-            self._ask(msg.KvGet(fence=generation.fence, key=key, timeout_ms=limits.DURATION_MS_MAX))
+            self._server.ask(
+                msg.KvGet(fence=generation.fence, key=key, timeout_ms=limits.DURATION_MS_MAX)
+            )
             for key in (PAUSE_KEY, state_key(pool))
         )
         entry: list[Latch[msg.AnyReply]] = []
@@ -325,7 +331,7 @@ class Supervisor:
                 reason = operations.printable(asked.value.value.decode(errors="replace"))
             elif leaving := self._leaving():
                 reason = f"{self._node.client.options.node_id} is leaving: {leaving}"
-                self._ask(operations.kv_set(generation.fence, PAUSE_KEY, reason))
+                self._server.ask(operations.kv_set(generation.fence, PAUSE_KEY, reason))
             self._stop_at_one_step(generation, until, reason or generation.ended.reason)
         if not generation.over and (found := pool.first(Did.BREAK)):
             reason = f"a collective of {found[0]} failed: {found[1].text}"
@@ -351,7 +357,7 @@ class Supervisor:
             return
         # One step in each world keeps the job going while changes follow each other.
         own = max([1, *filter(None, begun)]), bool(self._leaving())
-        meeting = self._meet(generation, "last-step", own)
+        meeting = self._server.meet(generation, "last-step", own)
         limit_s = min(self._timeout_s, AGREE_S if self._leaving() else math.inf)
         if until(meeting.is_set, limit_s) and isinstance(meeting.value, msg.Released):
             said = payloads(meeting.value, tuple[int, bool])
@@ -368,7 +374,7 @@ class Supervisor:
     def _ask_who_stays(self, generation: Generation, until: Callable[..., bool]) -> None:
         """The others may have got their signals just after the first node did."""
         if not self._none_stays:
-            meeting = self._meet(generation, "stopped", bool(self._leaving()), FOLLOW_S)
+            meeting = self._server.meet(generation, "stopped", bool(self._leaving()), FOLLOW_S)
             until(meeting.is_set, FOLLOW_S)
             if isinstance(meeting.value, msg.Released):
                 self._none_stays = all(payloads(meeting.value, bool))
@@ -389,9 +395,9 @@ class Supervisor:
         if not pool.world:
             return
         if not meeting:
-            meeting.append(self._meet(generation, "entered", None, self._patience_s))
+            meeting.append(self._server.meet(generation, "entered", None, self._patience_s))
             if not self._new:
-                self._ask(operations.kv_set(generation.fence, state_key(pool), b""))
+                self._server.ask(operations.kv_set(generation.fence, state_key(pool), b""))
         if worker is None or not meeting[0].is_set() or generation.over:
             return
         if limit := self._retries.exceeded(time.monotonic(), self._timeout_s):
@@ -400,7 +406,7 @@ class Supervisor:
 
     def _report_up(self, generation: Generation) -> None:
         if self._up is not generation and not self._pool.silent(Did.RESTORE):
-            self._ask(msg.WorkersUp(fence=generation.fence, elastic=True))
+            self._server.ask(msg.WorkersUp(fence=generation.fence, elastic=True))
             text = "the workers are elastic: they keep running when nodes come and go"
             if self._up is not None:
                 paused_s = time.monotonic() - self._paused_at
@@ -416,7 +422,7 @@ class Supervisor:
                 self._log(logging.WARNING, f"{worker} {UNEVEN}")
             return
         if not waits:
-            meeting = self._meet(generation, "complete", None, COMPLETE_S)
+            meeting = self._server.meet(generation, "complete", None, COMPLETE_S)
             waits.append(Completion(meeting, COMPLETE_S, self._timeout_s))
         futile = waits[0].is_futile(connected=self._node.engine.connected)
         late, released = waits[0].timed_out or (futile and not generation.over), waits[0].released
@@ -471,7 +477,7 @@ class Supervisor:
             survivor = last is not None and not self._outdated
             name = self._node.client.options.node_id if self._new else ""
             shape = shape_of(self._pool, name, survivor=survivor, late=self._retries.is_late)
-            meeting = self._meet(generation, "ranks", shape)
+            meeting = self._server.meet(generation, "ranks", shape)
             self._wait(meeting.is_set)
             if isinstance(meeting.value, msg.Released):
                 shapes = payloads(meeting.value, NodeShape)
@@ -579,21 +585,6 @@ class Supervisor:
 
     def _poll(self, deadline: float) -> None:
         self._pool.poll(None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
-
-    def _ask(self, request: msg.AnyRequest) -> Latch[msg.AnyReply]:
-        reply: Latch[msg.AnyReply] = Latch()
-        reply.then(self._pool.wake)
-        self._node.engine.submit(request, reply.set)
-        return reply
-
-    def _meet(
-        self, generation: Generation, name: str, value: object, timeout_s: float | None = None
-    ) -> Latch[msg.AnyReply]:
-        request = operations.barrier(
-            generation.fence, f"rdzv/elastic/{name}", "nodes", vote=None,
-            payload=msgspec.msgpack.encode(value), timeout_s=timeout_s or self._timeout_s,
-        )  # fmt: skip
-        return self._ask(request)
 
     def _log(self, level: int, text: str) -> None:
         self._node.engine.log.log(level, "rdzv[%s] %s", self._node.engine.run, text)

@@ -1,0 +1,34 @@
+"""The supervisor's requests to the server. It never blocks on one, because workers may fail."""
+
+from collections.abc import Callable
+
+import msgspec
+
+from rdzv import operations
+from rdzv.blocking import Generation
+from rdzv.engine.engine import Engine
+from rdzv.engine.latch import Latch
+from rdzv_proto.messages import AnyReply, AnyRequest
+
+
+class Requests:
+    """Each reply calls `wake`."""
+
+    def __init__(self, engine: Engine, wake: Callable[[], None], timeout_s: float) -> None:
+        self._engine, self._wake, self._timeout_s = engine, wake, timeout_s
+
+    def ask(self, request: AnyRequest) -> Latch[AnyReply]:
+        reply: Latch[AnyReply] = Latch()
+        reply.then(self._wake)
+        self._engine.submit(request, reply.set)
+        return reply
+
+    def meet(
+        self, generation: Generation, name: str, value: object, timeout_s: float | None = None
+    ) -> Latch[AnyReply]:
+        """Bring a value to a barrier of all nodes."""
+        request = operations.barrier(
+            generation.fence, f"rdzv/elastic/{name}", "nodes", vote=None,
+            payload=msgspec.msgpack.encode(value), timeout_s=timeout_s or self._timeout_s,
+        )  # fmt: skip
+        return self.ask(request)
