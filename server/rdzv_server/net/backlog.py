@@ -10,7 +10,7 @@ from functools import partial
 
 from rdzv_proto import messages as msg
 from rdzv_proto.limits import NCCL_ID_BYTES
-from rdzv_server.core.events import Broadcast, Effect, Persist, Release, Send, StoreSend
+from rdzv_server.core.events import Broadcast, Effect, Persist, Release, Send
 from rdzv_server.core.requests import HANDLERS, QUERIES
 from rdzv_server.core.state.quotas import text_bytes
 from rdzv_server.core.state.sessions import Role
@@ -398,8 +398,6 @@ def weight(effects: Iterable[Effect]) -> int:
         if isinstance(effect, Persist):
             for key, record in effect.changes.items():
                 size += ITEM_BYTES + len(key) + len(record or b"")
-        elif isinstance(effect, StoreSend):
-            size += len(effect.data)
         elif isinstance(effect, Broadcast):
             size += RECIPIENT_BYTES * len(effect.conns)
         elif isinstance(effect, Release):

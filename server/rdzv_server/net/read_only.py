@@ -17,7 +17,7 @@ from rdzv_proto.messages import (
     ViewChanged,
     Welcome,
 )
-from rdzv_server.core.events import Close, Effect, Send, StoreClose
+from rdzv_server.core.events import Close, Effect, Send, StoreClose, StoreSend
 from rdzv_server.net.auth import Hello
 from rdzv_server.storage import group_commit
 
@@ -68,6 +68,17 @@ def take_idle_closes(effects: list[Effect]) -> list[Effect]:
         (idle if sessionless or refused else kept).append(effect)
     effects[:] = kept
     return idle
+
+
+def take_store_answers(effects: list[Effect]) -> list[Effect]:
+    """Remove and return the answers to TCPStore clients. A store is never written to disk.
+
+    torch asks one thing at a time, so each wait for another run's commit would add up.
+    """
+    answers: list[Effect] = [one for one in effects if type(one) is StoreSend]
+    if answers:
+        effects[:] = [one for one in effects if type(one) is not StoreSend]
+    return answers
 
 
 def take_answers(

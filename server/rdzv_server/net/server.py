@@ -337,10 +337,13 @@ class Server:
 
     def _store(self, effects: list[events.Effect]) -> None:
         """Commit what no request has caused. A run that writes too fast also loses time."""
-        written = effects[0]
-        if not self._group_commit.clean:
+        written, commit = effects[0], self._group_commit
+        if not commit.clean or isinstance(written, events.Persist):
+            self._execute(read_only.take_store_answers(effects))
+        if not commit.clean:
             self._execute(read_only.take_idle_closes(effects))
-        self._group_commit.take(effects)
+        if effects:
+            commit.take(effects)
         if isinstance(written, events.Persist):
             for run, changes in by_run(self.tables, written.changes).items():
                 if self._charge(run, [events.Persist(changes)]):

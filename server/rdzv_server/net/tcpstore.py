@@ -111,27 +111,14 @@ class StoreConnection(Stream):
                 self._handle(bytes([self._rest.pop(0)]))
         if self._is_waiting:
             self._pace.slow_peers.frame_complete(self)  # This wait is not the peer's fault.
-            room.wait(self._has_room)
+            room.wait(self._slice)
         else:
             self._slice()
 
     def _full_room(self) -> Room | None:
         """Return the room that the next requests must wait for, if any."""
         backlog = self.backlog
-        if backlog is None:
-            return None
-        if backlog.unsent.full:
-            return backlog.unsent
-        return backlog.unstored if backlog.unstored.full else None
-
-    def _has_room(self) -> None:
-        """Continue at the head of one room's queue, unless the other has filled meanwhile."""
-        assert self.backlog is not None, "a connection waited for room without a backlog"
-        for room in (self.backlog.unsent, self.backlog.unstored):
-            if room.exceeded:
-                room.wait(self._has_room)
-                return
-        self._slice()
+        return backlog.unsent if backlog is not None and backlog.unsent.full else None
 
     def _slice(self) -> None:
         part = b"" if self._paused else bytes(self._rest[:SLICE_BYTES])
@@ -147,7 +134,7 @@ class StoreConnection(Stream):
     def _handle(self, data: bytes) -> None:
         host, pace = self._host, self._pace
         began = pace.begin()
-        host.handle(events.StoreReceived(self.conn, data), self)
+        host.handle(events.StoreReceived(self.conn, data))
         self._paused = host.core.store_paused(self.conn)
         unfinished, self._parser_bytes = host.core.store_unfinished(self.conn)
         if unfinished and not self._paused:
@@ -170,7 +157,7 @@ class StoreConnection(Stream):
     def connection_lost(self, exc: Exception | None) -> None:
         self._release()
         if self.backlog is not None:
-            self.backlog.cancel(self._has_room)
+            self.backlog.cancel(self._slice)
         self._host.disconnected(self, "connection closed")
 
 

@@ -24,7 +24,7 @@ from rdzv_server.net.pacing import Share
 from rdzv_server.storage import group_commit
 from rdzv_server.storage.base import Changes, StorageError, Stored
 from tests.lab import some
-from tests.unit.proto.tcpstore_bytes import HELLO, blob, get, set_
+from tests.unit.proto.tcpstore_bytes import HELLO, YES, blob, get, set_, wait
 from tests.unit.server.net.conftest import Logged, Serve
 from tests.unit.server.net.peers import Rig, hello_of, join_of
 from tests.unit.server.net.turns import Loop
@@ -468,6 +468,22 @@ async def test_a_refused_store_client_is_closed_although_a_commit_fails(
     await node.beat()
     client = await rig.connect(HELLO + b"\xff", joined.store_port)
     assert await client.reader.read() == b""
+
+
+async def test_a_store_answers_while_a_commit_fails_and_queues_nothing(
+    rig: Rig, disk: Mock
+) -> None:
+    node = await rig.node("a", 60)
+    port = (await node.join_alone(worker_store="server")).store_port
+    disk.commit.side_effect = StorageError("no room", "io")
+    node.send(msg.KvSet(key="k", value=b""))
+    await until(lambda: rig.server.tables.read_only)
+    waiter, writer = [await rig.connect(HELLO, port) for _ in range(2)]
+    waiter.writer.write(wait(b"k"))
+    for _ in range(100):
+        await writer.exchange(set_(b"k", b"v") + get(b"k"), blob(b"v"))
+    await waiter.exchange(b"", YES)
+    assert len(rig.server._group_commit.waiting()) < 10
 
 
 async def test_an_idle_tool_is_closed_although_a_commit_fails(rig: Rig, disk: Mock) -> None:
