@@ -16,6 +16,7 @@ from rdzv_server.core.rules import (
     missing,
     refused_nodes,
     roster,
+    silence,
     tcpstore,
     words,
 )
@@ -412,6 +413,7 @@ def _enter(tables: Tables, run: Run, session: Session, ask: msg.Join) -> Member:
         member.sort_key = name_key(member.name, member.node_id)
     session.member = member
     roster.enter(run, member)
+    silence.joined(tables, session)
     tables.save("run", run.id)
     tables.save("session", session.id)
     return member

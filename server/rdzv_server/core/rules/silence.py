@@ -124,6 +124,12 @@ def arrived(tables: Tables, session: Session) -> None:
     session.cut_off = session.was_cut_off = False
 
 
+def joined(tables: Tables, session: Session) -> None:
+    """Note that a session has become a node. If it is new, its handshake proves the network."""
+    if tables.silence.since is not None and session.opened_at >= tables.silence.since:
+        arrived(tables, session)
+
+
 def cut_off_s(tables: Tables) -> float:
     """Return for how long the server has been cut off, or 0 if it is not."""
     since = tables.silence.since

@@ -422,3 +422,9 @@ def test_the_more_sessions_a_run_leaves_behind_the_rarer_is_the_walk_through_the
         node.lose()
     assert checks_in_10_s() <= 3
     assert len(lab.core.tables.sessions) == 50
+
+
+def test_the_join_of_a_new_node_ends_a_silence_at_once(lab: Lab, nodes: list[Node]) -> None:
+    lab.advance(OUT_OF_REACH_S + 5)
+    lab.node("other", run="other", lease_s=900, peer="10.0.2.1").join()
+    assert silence.cut_off_s(lab.core.tables) == 0
