@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 import torch.distributed as dist
+from torch.torch_version import TorchVersion
 
 CHUNK_BYTES = 64 * 1024 * 1024
 """One broadcast. It is large enough to fill a link, and small enough for a full GPU."""
@@ -34,6 +35,7 @@ _DTYPES = {str(one): one for one in vars(torch).values() if isinstance(one, torc
 _FROM_TEXT: dict[str, Callable[[str], object]] = {
     "int": int,
     "path": Path,
+    "version": TorchVersion,
     "dtype": _DTYPES.__getitem__,
 }
 
@@ -134,6 +136,8 @@ def _encode_leaf(value: Any, where: str) -> object:
         return ["int", str(value)]
     if kind is int or kind in _PLAIN:
         return value
+    if kind is TorchVersion:
+        return ["version", str(value)]
     if isinstance(value, Path | torch.dtype):
         return ["path" if isinstance(value, Path) else "dtype", str(value)]
     if kind.__module__ == "numpy" and hasattr(value, "dtype") and value.dtype.kind in "biufcSU":

@@ -89,7 +89,8 @@ def _uncast(loaded: Any, sent: Any) -> Any:
         loaded.update({key: _uncast(loaded[key], sent[key]) for key in loaded.keys() & sent.keys()})
     elif type(loaded) in (list, tuple) and type(sent) is type(loaded) and len(sent) == len(loaded):
         return type(loaded)(map(_uncast, loaded, sent))
-    return sent if isinstance(sent, str) else loaded  # torch also takes a text for a list.
+    # torch also takes a text for a list, and Adam turns a plain step into a tensor.
+    return sent if isinstance(sent, str | int | float) else loaded
 
 
 @loaders_left_idle()

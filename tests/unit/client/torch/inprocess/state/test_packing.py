@@ -67,6 +67,10 @@ def test_a_value_keeps_its_types(value: object, monkeypatch: pytest.MonkeyPatch)
     assert repr(sent(value, monkeypatch)) == repr(value)
 
 
+def test_the_version_of_torch_still_compares_as_a_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert sent(torch.__version__, monkeypatch) >= (2, 0)
+
+
 def test_a_module_keeps_the_versions_of_its_layers(monkeypatch: pytest.MonkeyPatch) -> None:
     state = torch.nn.BatchNorm1d(2).state_dict()
     assert sent(state, monkeypatch)._metadata == state._metadata
