@@ -326,7 +326,7 @@ class RdzvHandler(RendezvousHandler):
             self._end("drained", "it was not needed", None, self._settings.close_timeout_s)
             self._exit_if_failed()
         if self._was_in_world and done.same_launch:
-            why = "its workers ran in an earlier generation"
+            why = "it took part in an earlier generation"
         elif self._settings.spare:
             why = "it was a spare (spare=yes) and was not needed"
         elif self._was_in_world:

@@ -60,7 +60,7 @@ _WORDS: tuple[tuple[str, Cause], ...] = (
 
 _ADVICE: dict[Cause, str] = {
     "full": "make room and try again; a running server does that by itself",
-    "io": "check the disk quota, and the kernel log for disk errors; the server keeps retrying",
+    "io": "check the disk quota, and the kernel log for disk errors; a running server retries",
     "corrupt": REPAIR,
     "busy": "stop the other program that has the file open (`fuser` names it)",
     "access": "the server's user must own the files and be able to write to their directory",

@@ -57,6 +57,14 @@ def test_s40_a_restart_has_its_cause_and_the_time_of_each_phase(lab: Lab) -> Non
     assert history.waiting_s(lab.core.tables, lab.run()) == 0
 
 
+def test_a_run_whose_joins_have_timed_out_no_longer_counts_as_waiting(lab: Lab) -> None:
+    lab.node("a", rules=policy(2, join_timeout_s=5), lease_s=99).join()
+    lab.advance(4)
+    assert history.waiting_s(lab.core.tables, lab.run()) > 0
+    lab.advance(2)
+    assert history.waiting_s(lab.core.tables, lab.run()) == 0
+
+
 def test_a_silent_node_is_noticed_after_its_lease(lab: Lab) -> None:
     a, _ = lab.world("a", "b", rules=policy(1, 2))
     beat_all(lab, [a], 6)
