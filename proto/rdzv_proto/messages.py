@@ -540,7 +540,9 @@ class Join(Request, frozen=True, kw_only=True):
     The first generation keeps their places free.
     """
     stood_by_for: Fence | None = None
-    """Their generation. If it or a later one has finished, the caller must not repeat the job."""
+    """The generation that it stood by for before this connection. If that or a later one has
+    finished, the caller must not repeat the job.
+    """
 
 
 class Joined(Reply, frozen=True, kw_only=True):

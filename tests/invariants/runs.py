@@ -151,7 +151,8 @@ def check_last_call(tables: Tables, run: Run) -> None:
         return
     patience_s = policy.last_call_timeout_ms / 1000
     stood_by = any(m.join and m.join.stood_by for m in run.joins.values())
-    if (run.counts.awaited_prior or run.leaving) if run.formed else stood_by:
+    returning = (run.counts.awaited_prior or run.leaving) if run.formed else stood_by
+    if returning or run.beyond_copy:
         patience_s = max(patience_s, REJOIN_S)
     if not any(m.has_state and m.ready for m in run.members.values()):
         patience_s = max([patience_s, *(until - run.phase_at for until in run.saving.values())])

@@ -457,8 +457,14 @@ class ClientSession:
             self._acknowledge()
         for request_id, message in self._in_flight:
             if not self._in_flight.queues(request_id):
-                self._send(request_id, message)
+                self._send(request_id, self._with_standing(message))
         self._send_queued()
+
+    def _with_standing(self, message: msg.AnyRequest) -> msg.AnyRequest:
+        """A server on an old backup may take this standby for a participant."""
+        if isinstance(message, msg.Join) and self._stands_by is not None:
+            return replace(message, stood_by_for=self._stands_by.stands_by_for)
+        return message
 
     def _note_standing(self, news: msg.Progress) -> None:
         if news.standby:  # The server knows the job again.

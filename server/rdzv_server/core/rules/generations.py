@@ -56,7 +56,8 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
         tables.save_all(keys_of_generation(run, old))
     run.number += 1
     members = [run.members[c.node_id] for c in chosen]
-    fence = Fence(_epoch(tables, old, members), run.number)
+    fence = Fence(_epoch(tables, None if run.beyond_copy else old, members), run.number)
+    run.beyond_copy = None
     elastic = all(member.warm for member in members)
     if not elastic:  # All workers restart, and show again what they are.
         run.elastic_launches = ()

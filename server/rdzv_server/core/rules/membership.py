@@ -84,6 +84,7 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
             raise Refused(ErrorCode.MALFORMED, f"generation {last} does not exist yet")
     member = session.member or _enter(tables, run, session, ask)
     rival = _rank_rival(tables, run, member, ask.rank_hint)
+    _note_later_generation(tables, run, member, ask)
     if (ending := _ending(tables, run, member, ask)) is not None:
         generations.end(tables, run, ending)
         rival = _rank_rival(tables, run, member, ask.rank_hint)  # A successor may hold it now.
@@ -452,6 +453,14 @@ def _ahead_of_copy(tables: Tables, live: msg.Fence, last: msg.Fence | None) -> b
     The state was then restored from an old copy, and the run has to form again in a new epoch.
     """
     return last is not None and last > live and last.epoch < tables.identity.fresh_epoch
+
+
+def _note_later_generation(tables: Tables, run: Run, member: Member, ask: msg.Join) -> None:
+    """A participant of an old copy may have stood by since, while others had its place."""
+    for known in (ask.last, None if member.seat is None else ask.stood_by_for):
+        newest = run.beyond_copy or run.fence
+        if newest is not None and _ahead_of_copy(tables, newest, known):
+            run.beyond_copy = known
 
 
 def _ending(tables: Tables, run: Run, member: Member, ask: msg.Join) -> msg.Ended | None:

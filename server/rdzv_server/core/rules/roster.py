@@ -161,6 +161,15 @@ def _returning(run: Run) -> int:
     return max(0, max(sizes, default=0) - (run.counts.ready - len(sizes)))
 
 
+def _is_behind(run: Run, member: Member) -> bool:
+    """Return True if the state is an old copy, and this member was not in the newest generation."""
+    return run.beyond_copy is not None and not (member.join and member.join.last == run.beyond_copy)
+
+
+def _all_are_behind(run: Run) -> bool:
+    return all(_is_behind(run, member) for member in run.joins.values())
+
+
 def spares_resume(run: Run) -> bool:
     """Return True if the last job lost all nodes unfinished, and a spare has its script."""
     last = run.generation
@@ -203,9 +212,9 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
                 m.node_id,
                 m.name,
                 m.order,
-                m.seat,
+                None if _is_behind(run, m) else m.seat,
                 m.hint,
-                has_spares and _gives_way(m),
+                (has_spares and _gives_way(m)) or _is_behind(run, m),
                 m.session.domain,
                 m.sort_key,
             )
@@ -221,7 +230,7 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
         spares=spares,
         spares_resume=spares_resume(run),
         leaving=run.leaving,
-        returning=_returning(run) if has_spares else 0,
+        returning=_returning(run) if has_spares else int(enough and _all_are_behind(run)),
         leftovers=run.domains.leftovers,
         skip_awaited=run.elastic and _awaited_are_gone(run, now),
         unheard=enough and run.elastic and not tally.ready_prior and _all_overdue(run, now),

@@ -285,6 +285,8 @@ class Run:
     """The end of the last generation. It is kept while the next one is live."""
     formed: int = 0
     """The number of generations that the current job has formed."""
+    beyond_copy: msg.Fence | None = None
+    """The state is an old copy, and the nodes know of this later generation."""
     elastic_launches: tuple[msg.Launch, ...] = ()
     """The launches of the current job whose workers are known to be elastic."""
     trained_until: float | None = None

@@ -60,6 +60,14 @@ def test_a_standby_tells_a_second_empty_server_what_it_told_the_first(online: Dr
         online.receive(0, replace(news, joined=1))
 
 
+def test_a_standby_names_its_generation_when_it_resumes(online: Driver) -> None:
+    join_id, fence = online.ask(), joined().fence
+    news = msg.Progress(joined=3, min_nodes=3, max_nodes=3, standby=True, stands_by_for=fence)
+    online.receive(0, news)
+    online.drop()
+    assert online.greet(online.connect()[0][0]) == [(join_id, replace(JOIN, stood_by_for=fence))]
+
+
 def test_a_standby_stops_telling_that_once_the_server_knows_the_job(online: Driver) -> None:
     stands_by = msg.Progress(joined=3, min_nodes=3, max_nodes=3, standby=True)
     join_id = online.ask()

@@ -3,6 +3,7 @@
 import pytest
 
 from rdzv_proto.errors import ErrorCode
+from rdzv_proto.limits import REJOIN_S
 from rdzv_proto.messages import Address, Error, Fence, KvGet, Welcome
 from tests.lab import EPOCH, Lab, beat_all, policy, some
 
@@ -186,6 +187,25 @@ def test_a_node_ahead_of_a_snapshot_stands_by_only_for_nodes_that_are_back(
         old.resume()
     lab.node("b", rules=policy(1)).join(last=Fence(EPOCH, 3))
     assert (lab.run().live is not None) == is_back
+
+
+@pytest.mark.parametrize("first", ["the standby", "the holder", "only the standby"])
+def test_s2_a_participant_of_a_snapshot_that_has_stood_by_since_gives_way(
+    lab: Lab, first: str
+) -> None:
+    (stale,) = lab.world("a", rules=policy(1), lease_s=99)
+    holder = lab.node("b", rules=policy(1), lease_s=99).join()
+    lab.restart(fresh_epoch=EPOCH + 5)
+    if first == "the holder":
+        holder.resume().join(last=Fence(EPOCH, 2))
+    stale.resume().join(stood_by_for=Fence(EPOCH, 2))
+    if first == "the standby":
+        holder.resume().join(last=Fence(EPOCH, 2))
+    elif first == "only the standby":
+        assert stale.joined is None
+        lab.advance(REJOIN_S + 1)
+    winner = stale if first == "only the standby" else holder
+    assert winner.assignment.fence == Fence(EPOCH + 5, 2)
 
 
 def test_a_session_id_reused_after_a_snapshot_is_lost_and_not_denied(lab: Lab) -> None:
