@@ -163,6 +163,7 @@ def test_a_node_remembers_its_fall_back_if_a_newcomer_interrupts_its_start(
         path.touch()
     first = job.add(role, environment={"MAY_BE_SLOW": "1"})
     first.wait_for("slow")
+    assert not first.events("step"), "it would fail if another node stopped its workers first"
     second = job.add(role)
     until(lambda: len(first.events("slow")) == 2, TIMEOUT_S, "the newcomer restarts it")
     assert first.log.count("this node joins once its workers run") == 1

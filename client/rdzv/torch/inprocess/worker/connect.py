@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import logging
 import os
+import sys
 
 import torch
 import torch.distributed as dist
@@ -63,6 +64,8 @@ def _obstacle(backend: str) -> str:
         return f"elastic() cannot safely abort the backend {unknown.pop()}"
     if "nccl" in names and not hasattr(dist.ProcessGroupNCCL, "get_error"):
         return f"torch {torch.__version__} does not report NCCL errors"
+    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+        return "elastic() needs real threads, and gevent has replaced them"
     return ""
 
 

@@ -299,8 +299,7 @@ class _Trainer(Ordinary):
         if source == "checkpoint" and parts.optimizers:
             self._link.tell(Did.PROGRESS)
         if self._state.unsendable and not rebuilt:
-            self.is_ordinary = True
-            self._end(Did.DETACH, self._state.unsendable)
+            self._fall_back(self._state.unsendable)
             return source
         if self._state.unsendable:
             super().restore(parts, None, rebuilt=rebuilt)
@@ -520,6 +519,17 @@ class _Trainer(Ordinary):
         if not may_save:
             self._link.handlers.mute()
         self._link.pause(for_good=True)
+
+    def _fall_back(self, reason: str) -> None:
+        """Go on as an ordinary worker. In a world that the server takes for elastic, wait for the
+        restart instead: a rank that trained meanwhile would fail when another one is stopped.
+        """
+        if self._link.stay.environment:
+            self._link.handlers.mute()
+            self._link.tell(Did.DETACH, reason)
+            self._link.pause(for_good=True)
+        self.is_ordinary = True
+        self._end(Did.DETACH, reason)
 
     def _end(self, how: Did, text: str = "") -> None:
         if self._link.closed:
