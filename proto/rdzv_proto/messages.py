@@ -540,8 +540,10 @@ class Join(Request, frozen=True, kw_only=True):
     The first generation keeps their places free.
     """
     stood_by_for: Fence | None = None
-    """The generation that it stood by for before this connection. If that or a later one has
-    finished, the caller must not repeat the job.
+    """Their generation. If it or a later one has finished, the caller must not repeat the job."""
+    stands_by_for: Fence | None = None
+    """The last `progress` named this before the caller reconnected. It shows a server on an old
+    backup that the caller is no participant any more.
     """
 
 

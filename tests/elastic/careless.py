@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 from rdzv.torch import elastic
@@ -43,11 +42,8 @@ def frees(**_: object) -> None:
 class Sized:
     """Its state names the world that it was saved in."""
 
-    mesh: DeviceMesh | None = None
-
     def state_dict(self) -> dict[str, int]:
-        shard = 0 if self.mesh is None else self.mesh.get_local_rank(1)
-        return {"size": dist.get_world_size(), "shard": shard}
+        return {"size": dist.get_world_size()}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         report("saved_in", **state)
@@ -75,9 +71,8 @@ def keeps_odd_state(**_: object) -> None:
             progress.update(step=1000, at=date.min)
 
     dist.init_process_group("gloo")
-    for world in elastic(model, optimizer, progress, sized := Sized(), load=load):
+    for world in elastic(model, optimizer, progress, Sized(), load=load):
         with world:
-            sized.mesh = init_device_mesh("cpu", (world.size, 1))
             wrapped = DistributedDataParallel(model)
             report("world", source=world.restored_from, step=progress["step"])
             while True:

@@ -462,8 +462,8 @@ class ClientSession:
 
     def _with_standing(self, message: msg.AnyRequest) -> msg.AnyRequest:
         """A server on an old backup may take this standby for a participant."""
-        if isinstance(message, msg.Join) and self._stands_by is not None:
-            return replace(message, stood_by_for=self._stands_by.stands_by_for)
+        if isinstance(message, msg.Join) and self._stands_by and not self._stood_by:
+            return replace(message, stands_by_for=self._stands_by.stands_by_for)
         return message
 
     def _note_standing(self, news: msg.Progress) -> None:

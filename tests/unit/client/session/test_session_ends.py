@@ -65,7 +65,7 @@ def test_a_standby_names_its_generation_when_it_resumes(online: Driver) -> None:
     news = msg.Progress(joined=3, min_nodes=3, max_nodes=3, standby=True, stands_by_for=fence)
     online.receive(0, news)
     online.drop()
-    assert online.greet(online.connect()[0][0]) == [(join_id, replace(JOIN, stood_by_for=fence))]
+    assert online.greet(online.connect()[0][0]) == [(join_id, replace(JOIN, stands_by_for=fence))]
 
 
 def test_a_standby_stops_telling_that_once_the_server_knows_the_job(online: Driver) -> None:

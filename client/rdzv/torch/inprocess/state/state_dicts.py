@@ -89,8 +89,7 @@ def _uncast(loaded: Any, sent: Any) -> Any:
         loaded.update({key: _uncast(loaded[key], sent[key]) for key in loaded.keys() & sent.keys()})
     elif type(loaded) in (list, tuple) and type(sent) is type(loaded) and len(sent) == len(loaded):
         return type(loaded)(map(_uncast, loaded, sent))
-    # torch also takes a text for a list, and Adam turns a plain step into a tensor.
-    return sent if isinstance(sent, str | int | float) else loaded
+    return sent if isinstance(sent, str) else loaded  # torch also takes a text for a list.
 
 
 @loaders_left_idle()

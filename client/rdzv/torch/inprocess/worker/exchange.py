@@ -207,7 +207,7 @@ class TrainingState:
             capture = self._parts.capture_apart if self._rebuilt else self._parts.capture
             try:
                 self._capture = capture()
-            except (ValueError, RuntimeError):  # A `state_dict()` may have asked for its rank.
+            except Exception:  # noqa: BLE001 (a `state_dict()` may have asked for its rank)
                 with with_group():
                     self._capture = capture()
             self._parts = None

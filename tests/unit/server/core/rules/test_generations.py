@@ -198,7 +198,7 @@ def test_s2_a_participant_of_a_snapshot_that_has_stood_by_since_gives_way(
     lab.restart(fresh_epoch=EPOCH + 5)
     if first == "the holder":
         holder.resume().join(last=Fence(EPOCH, 2))
-    stale.resume().join(stood_by_for=Fence(EPOCH, 2))
+    stale.resume().join(stands_by_for=Fence(EPOCH, 2))
     if first == "the standby":
         holder.resume().join(last=Fence(EPOCH, 2))
     elif first == "only the standby":

@@ -1,7 +1,6 @@
 """Loading a state dict into an object that is in use."""
 
 import pytest
-import torch
 
 from rdzv.torch.inprocess.state import state_dicts
 
@@ -51,12 +50,3 @@ def test_a_scheduler_that_adds_the_loaded_step_ends_at_that_step(own: int) -> No
     schedule = Megatron(own)
     state_dicts.load_object(schedule, state_dicts.read_state(Megatron(202)), ())
     assert schedule.state_dict() == Megatron(202).state_dict()
-
-
-def test_a_step_that_was_sent_as_a_number_stays_one() -> None:
-    """A subclass of Adam may count so. With a tensor its arithmetic would round differently."""
-    weight = torch.nn.Parameter(torch.ones(1))
-    sender, receiver = torch.optim.Adam([weight]), torch.optim.Adam([weight])
-    sender.state[weight]["step"] = 3
-    state_dicts.load_optimizer(receiver, sender.state_dict())
-    assert repr(receiver.state[weight]["step"]) == "3"
