@@ -13,10 +13,6 @@ from rdzv.engine.resolver import Resolver
 from rdzv.engine.server_list import ServerList
 from rdzv.engine.tls import CertificateError, ClientTls
 from rdzv.session import reconnect
-from rdzv_proto import tcp
-
-UNACKNOWLEDGED_MS = 15 * 60_000
-"""Linux usually gives up on a silent peer after this time, but sooner with shorter pauses."""
 
 
 def connect(
@@ -58,7 +54,7 @@ def connect(
             # Split the time, since an address may drop packets (IPv6 behind a firewall).
             sock.settimeout(left_s / (len(found) - tried))
             sock.connect(address)
-            _tune(sock)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             hurry = servers is None or servers.reached(_host(address[0]))
             if tls is not None:
                 limit_s = handshake_s if hurry and handshake_s else reconnect.HANDSHAKE_S
@@ -76,13 +72,6 @@ def connect(
             raise
         return sock
     raise failure or TimeoutError(errno.ETIMEDOUT, "no answer")
-
-
-def _tune(sock: socket.socket) -> None:
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    with contextlib.suppress(OSError, AttributeError):  # Only a recent Linux has both options.
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
-        sock.setsockopt(socket.IPPROTO_TCP, tcp.RTO_MAX_OPTION, tcp.RTO_MAX_MS)
 
 
 def _encrypted(sock: socket.socket, host: str, tls: ClientTls, timeout_s: float) -> socket.socket:

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import ClassVar, cast
 
-from rdzv_proto import limits, tcp
+from rdzv_proto import limits
 from rdzv_proto.framing import FrameBuffer, FrameTooLargeError
 from rdzv_server.net.accept import Abortable, Reporter
 from rdzv_server.net.backlog import (
@@ -118,12 +118,11 @@ class Stream(Abortable):
         self.peer = shown(transport.get_extra_info("peername"))
 
     def _set_tcp_timeout(self, limit_ms: int) -> None:
-        """Make TCP give up if the peer takes no data for this long, and try often until then."""
+        """Make TCP give up if the peer takes no data for this long."""
         if self._transport is not None and (sock := self._transport.get_extra_info("socket")):
-            # Only Linux has the options. uvloop raises ValueError for a socket that it has closed.
+            # Only Linux has the option. uvloop raises ValueError for a socket that it has closed.
             with contextlib.suppress(OSError, AttributeError, ValueError):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
-                sock.setsockopt(socket.IPPROTO_TCP, tcp.RTO_MAX_OPTION, tcp.RTO_MAX_MS)
 
     def eof_received(self) -> bool:
         if self._transport is not None:

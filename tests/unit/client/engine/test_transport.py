@@ -18,8 +18,6 @@ from rdzv.endpoint import Endpoint
 from rdzv.engine import transport
 from rdzv.engine.tls import ClientTls
 from rdzv.engine.transport import READ_BYTES, Transport
-from rdzv_proto import tcp
-from tests.kit.kernel import needs_rto_max
 from tests.ports import free_port
 from tests.unit.client.certificates import NAMES, Authority, server_context
 from tests.unit.client.fake_server import PATIENCE_S
@@ -226,12 +224,3 @@ def test_a_slow_lookup_does_not_use_up_the_time_to_connect(monkeypatch: pytest.M
         monkeypatch.setattr(transport, "time", SimpleNamespace(monotonic=lambda: clock.now))
         monkeypatch.setattr(socket, "getaddrinfo", slow)
         transport.connect(Endpoint("rdzv.example", listener.getsockname()[1]), PATIENCE_S).close()
-
-
-@needs_rto_max
-def test_tcp_tries_often_in_an_outage_and_gives_up_no_sooner() -> None:
-    with closing(socket.create_server(("127.0.0.1", 0))) as listener:
-        to = Endpoint("127.0.0.1", listener.getsockname()[1])
-        with closing(transport.connect(to, PATIENCE_S)) as sock:
-            assert sock.getsockopt(socket.IPPROTO_TCP, tcp.RTO_MAX_OPTION) == 5_000
-            assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 900_000

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from rdzv_proto import codec, limits, tcp
+from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.errors import ErrorCode
@@ -17,7 +17,6 @@ from rdzv_server.net.admission import Admission, Stage
 from rdzv_server.net.auth import Delays, Gate
 from rdzv_server.net.pacing import NO_RUN
 from rdzv_server.net.stream import CLOSED_MS
-from tests.kit.kernel import needs_rto_max
 from tests.unit.server.net.conftest import Logged, Serve
 from tests.unit.server.net.peers import MASTER, M, Peer, Rig, hello_of, join_of, prove
 from tests.unit.server.net.waiting import until
@@ -347,16 +346,6 @@ async def test_a_long_lease_does_not_outlast_its_connection_in_the_kernel(rig: R
         connection.finish()
         option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
         await until(lambda: sock.getsockopt(*option) == CLOSED_MS)
-
-
-@needs_rto_max
-async def test_tcp_tries_a_push_often_during_a_long_lease(rig: Rig) -> None:
-    await enter(rig, msg.Welcome, hello_of("a", lease_ms=3_600_000))
-    (connection,) = rig.server._connections.values()
-    assert connection._transport is not None
-    sock = connection._transport.get_extra_info("socket")
-    assert sock.getsockopt(socket.IPPROTO_TCP, tcp.RTO_MAX_OPTION) == 5_000
-    assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 3_600_000
 
 
 async def test_a_connection_can_be_finished_after_uvloop_has_closed_its_socket(rig: Rig) -> None:
