@@ -159,8 +159,8 @@ class Term:
         self._server: Server | None = None
         self._redirector: Redirector | None = None
         self._metrics: Metrics | None = None
-        self._stays = False
-        """It has logged that it no longer steps down."""
+        self._stays_despite: set[str] = set()
+        """It has logged that it no longer steps down for these reasons."""
         self._cluster = join_cluster(self._config, process.access.etcd, process.owed_leases)
         self._reloader = process.access.reloader(*process.level_files)
 
@@ -283,8 +283,8 @@ class Term:
         if len(recent) < STEP_DOWNS_PER_HOUR or silence.has_served(tables):
             process.stepped_down_at = [*recent, now]
             lead.end(why, step_down=True)
-        elif not self._stays:
-            self._stays = True
+        elif why not in self._stays_despite:
+            self._stays_despite.add(why)
             text = f"it has stepped down {len(recent)} times in an hour; the nodes may be gone"
             log.event("stays_leader", "warning", reason=why, text=text)
 

@@ -166,8 +166,15 @@ def _is_behind(run: Run, member: Member) -> bool:
     return run.beyond_copy is not None and not (member.join and member.join.last == run.beyond_copy)
 
 
-def _all_are_behind(run: Run) -> bool:
-    return all(_is_behind(run, member) for member in run.joins.values())
+def _missing_from_copy(run: Run) -> int:
+    """Count the nodes of the newest generation whose places others would take now.
+
+    Its size is unknown, so that of the copy's generation stands in.
+    """
+    if run.beyond_copy is None:
+        return 0
+    back = sum(not _is_behind(run, member) for member in run.joins.values())
+    return max(0, len(run.seats) - back) if back < len(run.joins) else 0
 
 
 def spares_resume(run: Run) -> bool:
@@ -230,7 +237,7 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
         spares=spares,
         spares_resume=spares_resume(run),
         leaving=run.leaving,
-        returning=_returning(run) if has_spares else int(enough and _all_are_behind(run)),
+        returning=_returning(run) if has_spares else _missing_from_copy(run) if enough else 0,
         leftovers=run.domains.leftovers,
         skip_awaited=run.elastic and _awaited_are_gone(run, now),
         unheard=enough and run.elastic and not tally.ready_prior and _all_overdue(run, now),

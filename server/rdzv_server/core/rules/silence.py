@@ -125,9 +125,12 @@ def arrived(tables: Tables, session: Session) -> None:
 
 
 def joined(tables: Tables, session: Session) -> None:
-    """Note that a session has become a node. If it is new, its handshake proves the network."""
+    """Note that a session has become a node. If it is new, its handshake proves the network.
+
+    It may be on the server's own host and leave at once, so a new leader goes on doubting.
+    """
     if tables.silence.since is not None and session.opened_at >= tables.silence.since:
-        arrived(tables, session)
+        _end(tables)
 
 
 def cut_off_s(tables: Tables) -> float:

@@ -2,9 +2,10 @@
 
 import contextlib
 import fcntl
+import inspect
 import logging
 import os
-import sys
+import threading
 
 import torch
 import torch.distributed as dist
@@ -64,8 +65,8 @@ def _obstacle(backend: str) -> str:
         return f"elastic() cannot safely abort the backend {unknown.pop()}"
     if "nccl" in names and not hasattr(dist.ProcessGroupNCCL, "get_error"):
         return f"torch {torch.__version__} does not report NCCL errors"
-    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
-        return "elastic() needs real threads, and gevent has replaced them"
+    if not inspect.isbuiltin(threading.get_ident):
+        return "elastic() needs real threads, and gevent or eventlet has replaced them"
     return ""
 
 

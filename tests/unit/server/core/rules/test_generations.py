@@ -208,6 +208,17 @@ def test_s2_a_participant_of_a_snapshot_that_has_stood_by_since_gives_way(
     assert winner.assignment.fence == Fence(EPOCH + 5, 2)
 
 
+def test_a_stale_participant_waits_for_all_later_ones_which_may_hold_shards(lab: Lab) -> None:
+    stale, stayed = lab.world("a", "b", rules=policy(2), lease_s=99)
+    late = lab.node("c", rules=policy(2), lease_s=99).join()
+    lab.restart(fresh_epoch=EPOCH + 5)
+    stale.resume().join(stands_by_for=Fence(EPOCH, 2))
+    for node in (stayed, late):
+        node.resume().join(last=Fence(EPOCH, 2))
+    assert stale.joined is None
+    assert late.assignment.fence == Fence(EPOCH + 5, 2)
+
+
 def test_a_session_id_reused_after_a_snapshot_is_lost_and_not_denied(lab: Lab) -> None:
     lab.world("early", run="early")
     snapshot = dict(lab.stored)

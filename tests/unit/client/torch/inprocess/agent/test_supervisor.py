@@ -218,7 +218,7 @@ def test_the_loop_ends_although_the_server_never_answers(
     a, _ = pair(cluster)
     monkeypatch.setattr("rdzv.torch.inprocess.agent.supervisor.COMPLETE_S", 0)
     a.sets_timeout(0)
-    monkeypatch.setattr(a.supervisor, "_meet", lambda *_: Latch())
+    monkeypatch.setattr(a.supervisor._server, "meet", lambda *_: Latch())
     a.say(Did.COMPLETE)
     a.gets(Do.FINISH)
 
@@ -229,7 +229,7 @@ def test_a_node_that_is_leaving_does_not_wait_long_for_a_silent_server(
     a, _ = pair(cluster)
     a.sets_timeout(10 * TIMEOUT_S)
     monkeypatch.setattr("rdzv.torch.inprocess.agent.supervisor.AGREE_S", 0)
-    monkeypatch.setattr(a.supervisor, "_meet", lambda *_: Latch())
+    monkeypatch.setattr(a.supervisor._server, "meet", lambda *_: Latch())
     a.supervisor.leave("it got SIGTERM")
     a.gets(Do.HOLD)
     a.say(Did.HOLD, steps=3)

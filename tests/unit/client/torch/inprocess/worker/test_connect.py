@@ -1,6 +1,5 @@
 """A worker is elastic only with a backend that it can abort."""
 
-import sys
 from types import SimpleNamespace
 
 import pytest
@@ -23,11 +22,7 @@ def test_nccl2_is_refused_under_the_name_of_nccl_too(
     assert not connect._obstacle("gloo")
 
 
-@pytest.mark.parametrize("patched", ["threading", "socket"])
-def test_greenlets_cannot_stand_in_for_threads(
-    patched: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_greenlets_cannot_stand_in_for_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     connect = pytest.importorskip("rdzv.torch.inprocess.worker.connect")
-    monkey = SimpleNamespace(is_module_patched=lambda name: name == patched)
-    monkeypatch.setitem(sys.modules, "gevent.monkey", monkey)
-    assert ("needs real threads" in connect._obstacle("gloo")) == (patched == "threading")
+    monkeypatch.setattr(connect, "threading", SimpleNamespace(get_ident=lambda: 1))
+    assert "needs real threads" in connect._obstacle("gloo")

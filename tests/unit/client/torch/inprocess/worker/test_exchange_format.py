@@ -58,6 +58,7 @@ FORMATS[5] = FORMATS[4] | {"iteration of a stage": 1 << 20}
 FORMATS[6] = FORMATS[5] | {
     "at the start": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 3"
 }
+FORMATS[7] = FORMATS[6] | {"sent as text": ["dtype", "int", "path", "version"]}
 
 
 class Survivor(Courier):
@@ -106,6 +107,7 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
         "broadcasts": [len(one.args[0]) for one in dist.broadcast.call_args_list],
         "checksum": courier.checksum(sample),
         "chunk": packing.CHUNK_BYTES,
+        "sent as text": sorted(packing._FROM_TEXT),
         "iteration of a stage": gate.OPTIMIZERS_MAX,
         "parameters": packing.unpack(parts.capture().weights[-1], {}, to_gpu=False),
     } == FORMATS[exchange.EXCHANGE_FORMAT]
