@@ -54,6 +54,7 @@ def connect(
             # Split the time, since an address may drop packets (IPv6 behind a firewall).
             sock.settimeout(left_s / (len(found) - tried))
             sock.connect(address)
+            # Leave TCP_RTO_MAX_MS alone: if our own link is down, Linux gives up after 15 tries.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             hurry = servers is None or servers.reached(_host(address[0]))
             if tls is not None:

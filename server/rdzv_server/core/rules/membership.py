@@ -365,7 +365,7 @@ def _begin_job(tables: Tables, run: Run, session: Session, ask: msg.Join) -> Non
     keys.claim(tables, run, session, ask)
     run.formed = run.renewals = run.announced = 0
     run.forming_at = run.renewed_at = tables.t
-    run.min_met_at = run.newcomer_at = run.trained_until = None
+    run.min_met_at = run.newcomer_at = run.trained_until = run.beyond_copy = None
     run.elastic_launches = ()
     run.seen.clear()
     run.departed.clear()

@@ -212,6 +212,7 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
     tally, spares, has_spares = run.counts, early_spares(run), bool(run.spares) and not run.formed
     enough = run.policy is not None and tally.ready >= run.policy.min_nodes
     missing = len(run.expected) - run.expected_ready
+    missing_from_copy = _missing_from_copy(run) if enough else 0
     return Roster(
         tally=tally,
         candidates=lambda: [
@@ -237,7 +238,7 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
         spares=spares,
         spares_resume=spares_resume(run),
         leaving=run.leaving,
-        returning=_returning(run) if has_spares else _missing_from_copy(run) if enough else 0,
+        returning=_returning(run) if has_spares else missing_from_copy,
         leftovers=run.domains.leftovers,
         skip_awaited=run.elastic and _awaited_are_gone(run, now),
         unheard=enough and run.elastic and not tally.ready_prior and _all_overdue(run, now),

@@ -53,7 +53,9 @@ VISIT_S = 10.0
 """A command such as `rdzv kv` is over by then. It may come from another network than the nodes."""
 
 SERVED_S = 60.0
-"""A tenant that fakes a silence after each such time causes a failover about once a minute."""
+"""A leader that has heard a node for this long may always step down. A tenant that fakes a silence
+must then wait as long for each failover.
+"""
 
 CUT_OFF_S_MAX = 300.0
 """Clients try to reconnect for this long by default. A server that still hears nobody gives up."""
