@@ -24,6 +24,9 @@ BACK_S = 15.0
 STOPPED_S = 5.0
 """The server must exit this soon after SIGTERM (L12)."""
 
+ROOM_FOR_ONE: dict[str, Any] = {"max_nodes": 4, "expected_nodes": ["n0", "n1", "n2"]}
+"""The first world is the trio, however long each takes to start."""
+
 
 def trio(cluster: Cluster, server: Server, run: str, **options: Any) -> list[Node]:
     """Form a world of three nodes that may shrink to two."""
@@ -169,10 +172,9 @@ def test_b13_a_node_that_died_during_an_outage_expires_after_a_lease(cluster: Cl
 @pytest.mark.slow
 def test_b13_a_node_that_started_during_an_outage_joins_afterwards(cluster: Cluster) -> None:
     server = cluster.durable_server()
-    room: dict[str, Any] = {"max_nodes": 4, "last_call_timeout_s": 0.5}
-    nodes = trio(cluster, server, "came", **room)
+    nodes = trio(cluster, server, "came", **ROOM_FOR_ONE)
     server.kill()
-    nodes.append(cluster.node(server, "came", min_nodes=2, name="n4", **room))
+    nodes.append(cluster.node(server, "came", min_nodes=2, name="n4", **ROOM_FOR_ONE))
     until(lambda: nodes[-1].events("started"), 10, "it has started without a server")
     stays(lambda: not nodes[-1].events("refused"), 0.5, "it keeps trying")
     server.start()
@@ -185,12 +187,11 @@ def test_b13_a_node_that_started_during_an_outage_joins_afterwards(cluster: Clus
 def test_b13_sessions_are_not_reused_after_two_restarts(cluster: Cluster) -> None:
     """A newcomer must not receive the recorded replies of another node."""
     server = cluster.durable_server()
-    room: dict[str, Any] = {"max_nodes": 4, "last_call_timeout_s": 0.5}
-    nodes = trio(cluster, server, "twice", **room)
+    nodes = trio(cluster, server, "twice", **ROOM_FOR_ONE)
     for _ in range(2):
         server.restart()
         wait_for_reconnects(server, "twice", 3, 10)
-    nodes.append(cluster.node(server, "twice", min_nodes=2, name="n4", **room))
+    nodes.append(cluster.node(server, "twice", min_nodes=2, name="n4", **ROOM_FOR_ONE))
     rows = joined(nodes, 4, above=1)
     assert sorted(row["rank"] for row in rows) == [0, 1, 2, 3]
     assert [row["number"] for row in rows] == [2] * 4
