@@ -235,6 +235,7 @@ def main(device: str, width: int, fused: bool, style: str) -> None:
     if style == "unguarded":
         _remove_the_guard()
     training = Training(_seed(), device, width, fused)
+    torch.manual_seed(0)  # Two first nodes beside a newcomer would rightly get a warning.
     model = training.model
     options = {"bucket_cap_mb": 4 * width / 2**20}
     if style == "kept-ddp":
