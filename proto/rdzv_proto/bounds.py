@@ -20,8 +20,17 @@ _UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 """Control characters, and the surrogates that Python uses for bytes that are not UTF-8."""
 
 _NO_FIT = (msgspec.ValidationError, UnicodeEncodeError, OverflowError)
+_BINARY = (bytes, bytearray, memoryview)
 
-_encode = msgspec.msgpack.Encoder().encode
+
+def _plain_text(value: object) -> str:
+    """msgspec refuses subclasses of str. An element of a numpy array of names is one."""
+    if not isinstance(value, str):
+        raise TypeError(f"cannot send a {type(value).__name__}")
+    return str.__str__(value)
+
+
+encode = msgspec.msgpack.Encoder(enc_hook=_plain_text).encode
 
 
 class BoundsError(ValueError):
@@ -50,9 +59,9 @@ def fit(value: T, *, request: bool = False) -> T:
     """
     kind: Any = type(value)
     try:
-        decoder(kind).decode(_encode(value))
+        decoder(kind).decode(encode(value))
     except _NO_FIT:
-        plain = msgspec.to_builtins(value, builtin_types=(bytes, bytearray, memoryview))
+        plain = msgspec.to_builtins(value, builtin_types=_BINARY, enc_hook=_plain_text)
         value = _rebuild(plain, kind, request)
     return value
 
@@ -61,10 +70,10 @@ def encode_request(request: T) -> tuple[T, bytes]:
     """Fit a request, and return it with its bytes. One that already fits is encoded only once."""
     kind: Any = type(request)
     try:
-        decoder(kind).decode(payload := _encode(request))
+        decoder(kind).decode(payload := encode(request))
     except _NO_FIT:
         request = fit(request, request=True)
-        payload = _encode(request)
+        payload = encode(request)
     return request, payload
 
 
@@ -126,7 +135,7 @@ _FREE = (
 
 def _rebuild(plain: Any, kind: Any, request: bool) -> Any:
     try:
-        return decoder(kind).decode(_encode(_fit(plain, _info(kind), "", request)))
+        return decoder(kind).decode(encode(_fit(plain, _info(kind), "", request)))
     except _NO_FIT as error:
         raise BoundsError(str(error)) from None
 

@@ -48,7 +48,7 @@ class MalformedError(Exception):
         self.op_known = op_known
 
 
-_encode = msgspec.msgpack.Encoder().encode
+_encode = bounds.encode
 _envelopes = msgspec.msgpack.Decoder(Envelope)
 
 _NUMBER_BYTES = bytes((*[1] * 128, *[0] * 76, 2, 3, 5, 9, *[0] * 48))

@@ -53,6 +53,15 @@ def load_chain(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
     context.load_cert_chain(cert, key, password=_no_password)
 
 
+def _is_pem(cert: Path) -> bool:
+    """`certificates.read` overlooks a block that is cut short. OpenSSL does not."""
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(cert)
+    except OSError:
+        return False
+    return True
+
+
 def _no_password() -> str:
     raise ValueError("the key is encrypted; the server cannot ask for a password")
 
@@ -234,6 +243,8 @@ class ServerTls:
                 context.verify_mode = ssl.CERT_REQUIRED
                 context.ca_expires_at = certificates.last_expiry(path)
         except ssl.SSLError as error:
+            if what == "key" and not _is_pem(self.cert):
+                raise ValueError(f"TLS certificate {self.cert}: a part of it is damaged") from None
             raise ValueError(f"TLS {what} {path}: {_reason(error)}") from None
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else error

@@ -44,6 +44,7 @@ def test_a_block_that_never_reached_a_server_does_not_wait_for_one() -> None:
 def test_commands_take_negative_numbers_and_any_bytes_but_no_empty_run(cluster: Cluster) -> None:
     server, run = ["--server", cluster.server().endpoint, "--timeout", "60"], CliRunner().invoke
     assert run(command, [*server, "kv", "add", "r", "n", "-1"]).stdout == "-1\n"
+    assert run(command, [*server, "kv", "set", "r", "loss", "-0.5"]).exit_code == 0
     assert run(command, [*server, "kv", "add", "r", "--timeout", "5"]).exit_code == 2
     run(command, [*server, "kv", "set", "r", "k", "\udcff"])
     assert run(command, [*server, "kv", "get", "r", "k"]).stdout_bytes == b"\xff"

@@ -5,6 +5,7 @@ An error is one line on stderr, never a traceback. `common` has the exit codes.
 
 import contextlib
 import os
+import re
 import secrets
 import stat
 import sys
@@ -158,7 +159,16 @@ def kv_get(target: Target, run: str, key: str, wait_s: float) -> None:
     out.flush()
 
 
-@kv.command("set")
+class _EndsWithNumber(click.Command):
+    """A command whose last argument may be negative. click would take that for an option."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if args and "--" not in args and re.fullmatch(r"-\d[\d.]*", args[-1]):
+            args = [*args[:-1], "--", args[-1]]
+        return super().parse_args(ctx, args)
+
+
+@kv.command("set", cls=_EndsWithNumber)
 @click.argument("run")
 @click.argument("key")
 @click.argument("value")
@@ -177,7 +187,7 @@ def kv_set(
 ) -> None:
     """Set KEY to VALUE and print the new revision.
 
-    If VALUE is `-`, it is read from stdin. Put `--` before any other VALUE that begins with `-`.
+    If VALUE is `-`, it is read from stdin. Put `--` before a text that begins with `-`.
     """
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent cannot be combined with --if-revision")
@@ -192,15 +202,6 @@ def kv_set(
         say(f"rdzv: {key} was not set: {there}", err=True)
         sys.exit(EXIT_FAILED)
     click.echo(done.revision)
-
-
-class _EndsWithNumber(click.Command):
-    """A command whose last argument may be negative. click would take that for an option."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args and "--" not in args and args[-1].removeprefix("-").isdecimal():
-            args = [*args[:-1], "--", args[-1]]
-        return super().parse_args(ctx, args)
 
 
 @kv.command("add", cls=_EndsWithNumber)

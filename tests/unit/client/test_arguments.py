@@ -62,3 +62,13 @@ def test_a_type_error_names_the_argument(server: FakeServer, client: Client) -> 
         client.join(float("nan"))
     client.join(float("inf"))
     assert {type(message) for _, message in server.got} <= {HelloNode, Join, Heartbeat}
+
+
+def test_a_subclass_of_str_is_sent_as_its_text(server: FakeServer, client: Client) -> None:
+    class Name(str):
+        __slots__ = ()
+
+    client.kv.set(Name("k"), b"v")
+    assert server.values == {"k": b"v"}
+    with pytest.raises(ValueError, match="key"):
+        client.kv.set(Name("k" * 100_000), b"v")

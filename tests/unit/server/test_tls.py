@@ -186,7 +186,10 @@ def test_a_bad_file_is_named_with_the_expected_content(files: Files) -> None:
     open_to_all = files.write("open.pem", files.ca.issue_cert("server"))
     open_to_all.chmod(0o644)
     missing = files.folder / "missing"
+    cut_short = files.folder / "chain.pem"
+    cut_short.write_bytes(good.read_bytes() + files.ca.cert_pem.bytes()[:200])
     for cert, key, ca, text in (
+        (cut_short, good, None, f"TLS certificate {cut_short}: a part of it is damaged"),
         (missing, None, None, f"TLS certificate {missing}: No such file"),
         (rubbish, None, None, f"TLS certificate {rubbish}: it contains no PEM certificate"),
         (good, missing, None, f"TLS key {missing}: No such file"),

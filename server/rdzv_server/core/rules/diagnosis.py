@@ -10,7 +10,7 @@ from rdzv_proto.auth import Grant
 from rdzv_proto.messages import Diagnosis
 from rdzv_proto.names import label
 from rdzv_proto.reasons import Reason
-from rdzv_server.core.rules import generations, history, launches, missing, refused_nodes, roster
+from rdzv_server.core.rules import generations, launches, missing, refused_nodes, roster
 from rdzv_server.core.rules.quorum import ONLY_SPARES, SAVING, UNHEARD, natural_key, seats
 from rdzv_server.core.state.runs import Generation, Phase, Run
 from rdzv_server.core.state.sessions import STOPPING, Kind
@@ -83,7 +83,7 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
 def _while_forming(tables: Tables, run: Run) -> tuple[Reason, list[str]]:
     awaited = [m for m in run.members.values() if m.kind in STOPPING]
     stopping = [label(member) for member in awaited if not member.session.suspect]
-    if history.gave_up(run):
+    if not run.joins and run.outcome is not None and run.outcome[0] is Reason.JOIN_TIMEOUT:
         return Reason.JOIN_TIMEOUT, []
     if run.reason == ONLY_SPARES:
         return Reason.ONLY_SPARES, []

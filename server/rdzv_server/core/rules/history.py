@@ -265,14 +265,12 @@ def drop(tables: Tables, run_id: str) -> None:
 
 
 def waiting_s(tables: Tables, run: Run) -> float:
-    """Return how long a run has been gathering its nodes, or 0."""
-    entry = _gathering(tables, run)
-    return 0.0 if entry is None or gave_up(run) else _since(tables, entry.at_ms) / 1000
+    """Return how long a run has been gathering its nodes, or 0.
 
-
-def gave_up(run: Run) -> bool:
-    """Return True if the last joins have timed out. Their clients may stay, as in a notebook."""
-    return not run.joins and run.outcome is not None and run.outcome[0] is Reason.JOIN_TIMEOUT
+    A client whose join has timed out may stay, as in a notebook. It waits for nothing.
+    """
+    entry = _gathering(tables, run) if run.joins or run.counts.awaited_prior else None
+    return 0.0 if entry is None else _since(tables, entry.at_ms) / 1000
 
 
 def show(tables: Tables, grant: Grant, ask: ShowHistory) -> HistoryPage:

@@ -63,6 +63,9 @@ def test_a_run_whose_joins_have_timed_out_no_longer_counts_as_waiting(lab: Lab) 
     assert history.waiting_s(lab.core.tables, lab.run()) > 0
     lab.advance(2)
     assert history.waiting_s(lab.core.tables, lab.run()) == 0
+    lab.restart()
+    lab.advance(2)
+    assert history.waiting_s(lab.core.tables, lab.run()) == 0
 
 
 def test_a_silent_node_is_noticed_after_its_lease(lab: Lab) -> None:
