@@ -457,7 +457,8 @@ def _ahead_of_copy(tables: Tables, live: msg.Fence, last: msg.Fence | None) -> b
 
 def _note_later_generation(tables: Tables, run: Run, member: Member, ask: msg.Join) -> None:
     """A participant of an old copy may have stood by since, while others had its place."""
-    for known in (ask.last, None if member.seat is None else ask.stands_by_for):
+    beside = None if member.seat is None else ask.stands_by_for or ask.stood_by_for
+    for known in (ask.last, beside):
         newest = run.beyond_copy or run.fence
         if newest is not None and _ahead_of_copy(tables, newest, known):
             run.beyond_copy = known

@@ -26,9 +26,11 @@ from rdzv.errors import BarrierBroken, GenerationEnded, IdFailed, MinterLost
 from rdzv.exits import is_unrelated_to_its_context
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.patches.checkpoints import kill_helper, pin_checkpoints
-from rdzv.torch.inprocess.patches.threads import raise_in_thread
+from rdzv.torch.inprocess.patches.threads import ABANDON_S, abandon
 from rdzv.torch.inprocess.worker.gap import COLLECTIVES, Gap, refusal, refuse_saves
 from rdzv.torch.inprocess.worker.link import Link, Stay, WorldEnded
+from rdzv.torch.inprocess.worker.sleep import Sleep
+from rdzv.torch.inprocess.worker.subgroups import Subgroups
 
 NCCL_SETTINGS = {
     # Otherwise torch aborts on its own, before the other gates are shut, and ends the process.
@@ -47,9 +49,6 @@ a connection, where nothing can interrupt it.
 
 WATCH_S = 0.05
 """How often to look for NCCL errors. torch's watchdog notes them every 0.1 s but raises nothing."""
-
-ABANDON_S = 0.25
-"""An init that has lost its store and does not fail within this time waits for a dead peer."""
 
 STUCK_S = 1.0
 """A thread that sleeps this long in gloo, which has no connections left, will never wake up. gloo
@@ -251,7 +250,7 @@ class Groups:
         self._refused: dict[str, object] = {}
         """The collectives of `ProcessGroup` that are replaced until the old world is closed."""
         self._first_store: dist.Store | None = None
-        self.gap = Gap()
+        self.gap, self.subgroups = Gap(), Subgroups()
         self._watcher = threading.Thread(target=self._watch, name="rdzv-watch", daemon=True)
         self._watcher.start()
 
@@ -298,7 +297,7 @@ class Groups:
             cut_connections(int(os.environ["MASTER_PORT"]))
             thread.join(ABANDON_S)
             with link.changed:
-                _abandon(thread)
+                abandon(thread)
             if self._nccl and thread.is_alive():
                 cut_nccl_init(before)
                 thread.join(ABANDON_S)
@@ -407,6 +406,7 @@ class Groups:
             pin_checkpoints(dist.group.WORLD)
             self.gap.note_abort()
         cut_connections(store_port)
+        self.subgroups.abort()
         kill_helper()
         if self._nccl and dist.is_initialized():
             groups = list(c10d._world.pg_map)
@@ -431,7 +431,7 @@ class Groups:
         link = self._link
         if self._nccl:
             torch.cuda.set_device(self._device)
-        interrupted, sleep = None, _Sleep(self._trainer)
+        interrupted, sleep = None, Sleep(self._trainer)
         while not link.closed:
             with self._aborting:
                 with link.changed:
@@ -458,27 +458,6 @@ class Groups:
         return ""
 
 
-class _Sleep:
-    """Measures how long a thread has been asleep in torch's communication."""
-
-    _PLACES = (
-        "distributed/distributed_c10d.py", "distributed/utils.py", "parallel/distributed.py",
-        "autograd/graph.py", "inprocess/wrapping.py",
-    )  # fmt: skip
-
-    def __init__(self, thread: int) -> None:
-        self._thread = thread
-        self._cpu_s = self._since = 0.0
-
-    def in_collective_s(self) -> float:
-        cpu_s = time.clock_gettime(time.pthread_getcpuclockid(self._thread))
-        place = sys._current_frames()[self._thread].f_code.co_filename
-        # With a GPU, another thread runs the backward pass, and this one sleeps meanwhile.
-        if cpu_s != self._cpu_s or not place.endswith(self._PLACES) or torch.cuda.is_initialized():
-            self._cpu_s, self._since = cpu_s, time.monotonic()
-        return time.monotonic() - self._since
-
-
 def _forget_rank_of_tracebacks() -> None:
     """Each `init_process_group`, also the script's own, wraps the hook to print its rank."""
     while inspect.isfunction(sys.excepthook) and sys.excepthook.__globals__ is vars(c10d):
@@ -489,9 +468,3 @@ def _forget_rank_of_tracebacks() -> None:
 def _keep_forever(groups: list[dist.ProcessGroup]) -> None:
     for group in groups:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
-
-
-def _abandon(thread: threading.Thread) -> None:
-    """Make a thread exit when it returns to Python, before it can register its group."""
-    if thread.is_alive() and thread.ident is not None:
-        raise_in_thread(thread.ident, SystemExit)

@@ -245,7 +245,7 @@ class _Trainer(Ordinary):
                     link.restore_handlers(defer=self._rebuilds)
                     self._groups.gap.end()  # Until now, a handler would have saved the old shards.
                     self._began, self._world = True, world
-                    with self._transfers.serving_ddp():
+                    with self._transfers.serving_ddp(), self._groups.subgroups.serving():
                         yield world
                     self._check_entered()
         except GeneratorExit:
@@ -480,8 +480,9 @@ class _Trainer(Ordinary):
         if stay.retries >= (RETRIES_MAX if established else NEWCOMER_RETRIES_MAX):
             raise RuntimeError(
                 f"{stay.retries} worlds in a row have failed although no node was lost. Check the "
-                "network and its DNS, that all ranks call the same collectives, and that none is "
-                f"late by more than elastic(timeout=…). At last, {stay.reason}"
+                "network and its DNS, that all ranks call the same collectives, that none is late "
+                "by more than elastic(timeout=…), and that the script waits for no collective of "
+                f"an earlier world. At last, {stay.reason}"
             )
         try:
             self._gate.check()

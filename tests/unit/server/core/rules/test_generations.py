@@ -208,6 +208,18 @@ def test_s2_a_participant_of_a_snapshot_that_has_stood_by_since_gives_way(
     assert winner.assignment.fence == Fence(EPOCH + 5, 2)
 
 
+def test_s2_a_stale_participant_still_gives_way_after_another_restart(lab: Lab) -> None:
+    (stale,) = lab.world("a", rules=policy(1), lease_s=99)
+    holder = lab.node("b", rules=policy(1), lease_s=99).join()
+    lab.restart(fresh_epoch=EPOCH + 5)
+    stale.resume().join(stands_by_for=Fence(EPOCH, 2))
+    lab.restart(fresh_epoch=EPOCH + 6)
+    stale.resume().join(stood_by_for=Fence(EPOCH, 2))
+    holder.resume().join(last=Fence(EPOCH, 2))
+    assert stale.joined is None
+    assert holder.assignment.fence == Fence(EPOCH + 6, 2)
+
+
 def test_a_stale_participant_waits_for_all_later_ones_which_may_hold_shards(lab: Lab) -> None:
     stale, stayed = lab.world("a", "b", rules=policy(2), lease_s=99)
     late = lab.node("c", rules=policy(2), lease_s=99).join()

@@ -13,6 +13,7 @@ from rdzv.torch.inprocess.state import caches, packing
 from rdzv.torch.inprocess.state.packing import Courier, Packed
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker import exchange, gate
+from tests.kit.processes import ROOT
 
 pytestmark = pytest.mark.torch
 
@@ -111,3 +112,8 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
         "iteration of a stage": gate.OPTIMIZERS_MAX,
         "parameters": packing.unpack(parts.capture().weights[-1], {}, to_gpu=False),
     } == FORMATS[exchange.EXCHANGE_FORMAT]
+
+
+def test_the_changelog_names_the_format_because_operators_decide_by_it() -> None:
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    assert f"exchanges state in format {exchange.EXCHANGE_FORMAT}," in changelog
