@@ -211,3 +211,31 @@ def test_a_survivor_changes_the_size_although_another_process_stands_by(cluster:
     assert survivor.wait(60) == 0, survivor.log
     assert "then a world of 1" in survivor.log
     assert "changed its settings" in standby.error()
+
+
+RETRY = """
+import sys, torch.distributed as dist, rdzv.torch.init_method
+try:
+    dist.init_process_group("gloo", init_method=sys.argv[1])
+except dist.DistNetworkError:
+    print("the first init failed", flush=True)
+    dist.init_process_group("gloo", init_method=sys.argv[1])
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+DIE = """
+import os, sys, torch.distributed as dist, rdzv.torch.init_method
+next(dist.rendezvous(sys.argv[1]))
+os._exit(9)
+"""
+
+
+@pytest.mark.slow
+def test_an_init_fails_without_its_lost_peer_and_can_be_repeated(cluster: Cluster) -> None:
+    url = f"rdzv://{cluster.server().endpoint}/job?min=2&rank="
+    survivor = cluster.spawn(sys.executable, "-c", RETRY, f"{url}0")
+    cluster.spawn(sys.executable, "-c", DIE, f"{url}1")
+    survivor.logs("the first init failed")
+    assert "init_process_group will fail, because its generation has ended" in survivor.log
+    succeed([survivor, cluster.spawn(sys.executable, "-c", RETRY, f"{url}1")])

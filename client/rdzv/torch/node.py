@@ -8,13 +8,21 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from msgspec.structs import replace
-from torch.distributed import Store, TCPStore
+from torch.distributed import DistError, Store, TCPStore
 
 from rdzv import interfaces
 from rdzv.blocking import Client, Generation
 from rdzv.endpoint import Endpoint
-from rdzv.errors import DuplicateRank, PolicyMismatch, RdzvError, RunFailed, RunFinished
+from rdzv.errors import (
+    DuplicateRank,
+    GenerationEnded,
+    PolicyMismatch,
+    RdzvError,
+    RunFailed,
+    RunFinished,
+)
 from rdzv.operations import CONNECT_S, OPERATION_S, LeaveKind, kv_set, printable
+from rdzv.torch import store_sockets
 from rdzv.torch.allocation import find_allocation
 from rdzv.torch.launch import find_command, identify
 from rdzv.torch.port import ReservedPort
@@ -44,7 +52,7 @@ SESSION_OPTIONS = ("node_id", "domain", "lease_s", "connect_timeout_s", "reconne
 """These are fixed when the client is created."""
 
 RETRY_S, RETRY_MAX_S = 0.1, 2.0
-"""The first and the longest pause between refused joins. The server logs each refusal."""
+"""The first and the longest pause between refused tries. The peer logs each refusal."""
 
 
 class Node:
@@ -334,4 +342,25 @@ class ProcessNode(Node):
             return store
         if not self.server_store:
             generation.kv.wait([STORE_SERVED], timeout.total_seconds())
-        return TCPStore(master.host, master.port, world, False, timeout)
+        return _connect_to_store(master, generation, timeout)
+
+
+def _connect_to_store(master: Endpoint, generation: Generation, timeout: timedelta) -> Store:
+    """Connect in short tries, because rank 0 may have died since it opened its store."""
+    deadline = time.monotonic() + timeout.total_seconds()
+    one_try = min(timeout, timedelta(seconds=store_sockets.CONNECT_S))
+    while True:
+        left = timedelta(seconds=deadline - time.monotonic())
+        try:
+            store_sockets.await_listener(master.host, master.port, left, lambda: generation.over)
+            store = TCPStore(master.host, master.port, generation.world_size, False, one_try)
+        except DistError:
+            if generation.over:
+                text = f"generation {generation.number} ended: {generation.over.reason}"
+                raise GenerationEnded(text) from None
+            if time.monotonic() >= deadline:
+                raise
+            time.sleep(RETRY_MAX_S)
+        else:
+            store.set_timeout(timeout)
+            return store

@@ -203,8 +203,7 @@ def _unheard(tables: Tables, evidence: _Evidence) -> list[Session]:
             return []
         _begin(tables, heard_at, overdue + absent)
     # Those that have yet to return after a restart cannot do so now.
-    recent = (one for one in late if tables.t < one.opened_at + CUT_OFF_S_MAX)
-    unseen = (one for one in recent if _is_missing(tables, one))
+    unseen = (one for one in late if _is_missing(tables, one))
     return list({one.id: one for one in (*overdue, *absent, *unseen)}.values())
 
 
@@ -222,9 +221,12 @@ def _on_several_hosts(sessions: list[Session]) -> bool:
 
 
 def _is_missing(tables: Tables, session: Session) -> bool:
-    """Return True if a restored session has not returned, and its job still needs it."""
+    """Return True if a restored session may still return, and its job still needs it."""
     run = tables.runs.get(session.run_id)
-    return run is not None and run.phase is not Phase.CLOSED and not session.seen_since_start
+    is_over = run is None or run.shown_phase in (Phase.CLOSED.value, Phase.ENDED.value)
+    return not (
+        is_over or session.seen_since_start or tables.t >= session.opened_at + CUT_OFF_S_MAX
+    )
 
 
 def _is_absent(tables: Tables, session: Session, silent_s: float) -> bool:

@@ -10,7 +10,6 @@ import re
 import socket
 import sys
 import threading
-import time
 import traceback
 import weakref
 from collections.abc import Callable, Iterator
@@ -31,6 +30,7 @@ from rdzv.torch.inprocess.worker.gap import COLLECTIVES, Gap, refusal, refuse_sa
 from rdzv.torch.inprocess.worker.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.worker.sleep import Sleep
 from rdzv.torch.inprocess.worker.subgroups import Subgroups
+from rdzv.torch.store_sockets import CONNECT_S, await_listener, shut_down
 
 NCCL_SETTINGS = {
     # Otherwise torch aborts on its own, before the other gates are shut, and ends the process.
@@ -54,12 +54,6 @@ STUCK_S = 1.0
 """A thread that sleeps this long in gloo, which has no connections left, will never wake up. gloo
 forgets the waiter of a message that is under way when its connection breaks.
 """
-
-CONNECT_S = 5.0
-"""The timeout for connecting to a store. torch would keep trying a dead one for half an hour."""
-
-RETRY_MIN_S, RETRY_MAX_S = 0.001, 0.1
-"""Pauses while rank 0 opens its store. torch's own client would sleep for 0.3 s or more."""
 
 FREEING_CAN_DEADLOCK = torch.__version__ < (2, 13)
 """In torch 2.6, gloo's destructor holds the GIL and waits for a thread that may need it to free the
@@ -116,7 +110,7 @@ def cut_connections(store_port: int = 0) -> None:
     gloo sets timeouts on sockets that never block. That has no effect, and tells them apart from
     the script's own connections.
     """
-    _shut_down(
+    shut_down(
         socket.SHUT_RD,  # gloo handles a failed read better.
         lambda sock: sock.getpeername()[1] == store_port or _is_gloos(sock),
     )
@@ -136,25 +130,12 @@ def cut_nccl_init(before: set[str]) -> None:
 
     Unlike Python and most libraries, NCCL lets child processes inherit its sockets.
     """
-    _shut_down(
+    shut_down(
         socket.SHUT_RDWR,
         lambda sock: (
             sock.get_inheritable() and os.readlink(f"/proc/self/fd/{sock.fileno()}") not in before
         ),
     )
-
-
-def _shut_down(how: int, is_chosen: Callable[[socket.socket], bool]) -> None:
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError):
-            # This flag only keeps Python from changing the mode of a socket that it does not own.
-            kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
-            sock = socket.socket(socket.AF_INET, kind, 0, descriptor)
-            try:
-                if isinstance(sock.getsockname(), tuple) and is_chosen(sock):
-                    sock.shutdown(how)
-            finally:
-                sock.detach()
 
 
 def _is_gloos(sock: socket.socket) -> bool:
@@ -180,17 +161,8 @@ def open_store(stay: Stay, timeout: timedelta) -> dist.Store:
     env = stay.environment or os.environ
     host, port = env["MASTER_ADDR"], int(env["MASTER_PORT"])
     serves = env["RANK"] == "0" and env["TORCHELASTIC_USE_AGENT_STORE"] != "True"
-    deadline, pause_s = time.monotonic() + timeout.total_seconds(), RETRY_MIN_S
-    while not serves:
-        try:
-            with socket.create_connection((host, port), CONNECT_S) as sock:
-                if sock.getsockname() != sock.getpeername():
-                    break
-        except OSError as error:
-            if stay.over or time.monotonic() > deadline:
-                raise dist.DistNetworkError(f"no store at {host} port {port}: {error}") from None
-        time.sleep(pause_s)
-        pause_s = min(1.2 * pause_s, RETRY_MAX_S)
+    if not serves:
+        await_listener(host, port, timeout, lambda: stay.over)
     if stay.over:  # After a restart of the server, a later world's store may have this port.
         raise dist.DistNetworkError(f"the world has ended: {stay.over}")
     store = dist.TCPStore(

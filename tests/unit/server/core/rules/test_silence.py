@@ -428,3 +428,23 @@ def test_the_join_of_a_new_node_ends_a_silence_at_once(lab: Lab, nodes: list[Nod
     lab.advance(OUT_OF_REACH_S + 5)
     lab.node("other", run="other", lease_s=900, peer="10.0.2.1").join()
     assert silence.cut_off_s(lab.core.tables) == 0
+
+
+def test_l2_short_jobs_do_not_keep_nodes_that_died_with_the_server() -> None:
+    lab, nodes = _new_leader()
+    for number in range(round(CUT_OFF_S_MAX / 4) + 5):
+        (visitor,) = lab.world("visitor", run=f"short{number}")
+        lab.advance(1)
+        visitor.leave()
+        lab.advance(3)
+    assert len(lab.reported("node_lost")) == len(nodes)
+
+
+def test_l2_the_worker_of_a_finished_job_is_not_waited_for() -> None:
+    lab = Lab(Settings(leader="10.0.0.1:29500"), durable=True)
+    (node,) = lab.world("a")
+    node.worker()
+    node.leave()
+    lab.restart()
+    lab.advance(100)
+    assert not lab.reported("all_nodes_silent")
