@@ -50,7 +50,7 @@ class Reason(enum.Enum):
     )
     NEWCOMERS_CONNECTING = (
         "An elastic run pauses until its new nodes have connected to the others and got the state.",
-        "If the state is small, look for a firewall or a wrong interface on the new nodes.",
+        "If the state is small and no worker is busy, check the new nodes' firewall and interface.",
     )
     MASTER_UNREACHABLE = (
         "Nodes cannot connect to MASTER_ADDR and MASTER_PORT, so their workers hang.",
