@@ -258,7 +258,7 @@ def check_exclusive(tables: Tables, run: Run, session: Session, launch: Launch |
         )
 
 
-def put_off(tables: Tables, run: Run, ask: Join, mismatch: Refused) -> Refused:
+def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Refused) -> Refused:
     """Make a mismatch provisional if the job that it is about has probably died.
 
     The client then repeats its join, until that job's nodes have expired or one of them is back.
@@ -271,6 +271,7 @@ def put_off(tables: Tables, run: Run, ask: Join, mismatch: Refused) -> Refused:
         # A server that is cut off stops sparing them once it has heard the new node for a while.
         spared_s = silence.VISIT_S + one.lease_s
         left_s = max(left_s, spared_s if one.cut_off else leases.expires_at(tables, one) - tables.t)
+    session.was_put_off = True
     action = (
         f"No node of that job answers, and they expire in {words.seconds(left_s)}. "
         "Try again then, or use another run id."

@@ -276,7 +276,8 @@ def _is_witness(tables: Tables, session: Session) -> bool:
     state = tables.silence
     missing = state.since is not None or (bool(tables.settings.leader) and not state.reached)
     new = session.seen_since_start and tables.t < session.opened_at + VISIT_S
-    return session.peer_host != session.local_host and not (missing and new)
+    may_be_node = session.peer_host != session.local_host or session.was_put_off
+    return may_be_node and not (missing and new)
 
 
 def _begin(tables: Tables, heard_at: float, silent: list[Session]) -> None:

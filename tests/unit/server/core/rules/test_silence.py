@@ -448,3 +448,14 @@ def test_l2_the_worker_of_a_finished_job_is_not_waited_for() -> None:
     lab.restart()
     lab.advance(100)
     assert not lab.reported("all_nodes_silent")
+
+
+@pytest.mark.parametrize("peer", ["10.0.0.9", "10.0.0.1"], ids=["remote", "local"])
+def test_l2_a_job_that_returns_with_another_size_outlasts_its_dead_nodes(peer: str) -> None:
+    lab, nodes = _new_leader()
+    lab.advance(6)
+    again = lab.node("c", rules=policy(1), peer=peer).join()
+    assert again.joined is None
+    beat_all(lab, [again], VISIT_S + 8)
+    assert len(lab.reported("node_lost")) == len(nodes)
+    assert again.join().rank == 0
