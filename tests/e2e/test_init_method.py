@@ -218,7 +218,7 @@ import sys, torch.distributed as dist, rdzv.torch.init_method
 try:
     dist.init_process_group("gloo", init_method=sys.argv[1])
 except dist.DistNetworkError:
-    print("the first init failed", flush=True)
+    print("the first init failed", flush=True)  # Its traceback lives on during the next call.
     dist.init_process_group("gloo", init_method=sys.argv[1])
 dist.barrier()
 dist.destroy_process_group()
@@ -237,5 +237,5 @@ def test_an_init_fails_without_its_lost_peer_and_can_be_repeated(cluster: Cluste
     survivor = cluster.spawn(sys.executable, "-c", RETRY, f"{url}0")
     cluster.spawn(sys.executable, "-c", DIE, f"{url}1")
     survivor.logs("the first init failed")
-    assert "init_process_group will fail, because its generation has ended" in survivor.log
+    assert "init will fail, because its generation has ended" in survivor.log
     succeed([survivor, cluster.spawn(sys.executable, "-c", RETRY, f"{url}1")])

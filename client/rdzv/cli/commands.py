@@ -163,7 +163,7 @@ class _EndsWithNumber(click.Command):
     """A command whose last argument may be negative. click would take that for an option."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args and "--" not in args and re.fullmatch(r"-\d[\d.]*", args[-1]):
+        if args and "--" not in args and re.fullmatch(r"-\.?\d.*", args[-1]):
             args = [*args[:-1], "--", args[-1]]
         return super().parse_args(ctx, args)
 
@@ -187,7 +187,8 @@ def kv_set(
 ) -> None:
     """Set KEY to VALUE and print the new revision.
 
-    If VALUE is `-`, it is read from stdin. Put `--` before a text that begins with `-`.
+    If VALUE is `-`, it is read from stdin. Put `--` before any other VALUE that begins with `-`,
+    unless it is a number and comes last.
     """
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent cannot be combined with --if-revision")

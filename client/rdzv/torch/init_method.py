@@ -9,12 +9,10 @@ package itself does not, since torchrun loads it for every job.
 """
 
 import contextlib
-import logging
+import functools
 import multiprocessing.util
 import os
-import socket
 import sys
-import threading
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -22,20 +20,13 @@ from typing import Any
 import torch.distributed as dist
 
 from rdzv.blocking import Generation
-from rdzv.engine.latch import Latch
 from rdzv.torch import logs
 from rdzv.torch.exit_status import ExitWatch, why_it_ends
 from rdzv.torch.node import ProcessNode
-from rdzv.torch.store_sockets import shut_down
 from rdzv.torch.url import SCHEME, InitUrl, parse
-
-log = logging.getLogger("rdzv")
 
 DEFAULT_TIMEOUT = timedelta(minutes=30)
 """torch's default for process groups."""
-
-LATE_S = 2.0
-"""An init may still complete this long after its generation. A faster peer may have rejoined."""
 
 _nodes: dict[str, ProcessNode] = {}
 """The node for each run. It lives until the process ends or asks for another kind of world."""
@@ -61,6 +52,7 @@ def handler(
     """Yield the store, rank and world size. torch calls this for every `rdzv://` URL."""
     global _newest
     logs.set_up()
+    _forget_failed_inits()
     target = parse(url, os.environ)
     node = _nodes.get(target.run)
     if node is not None and _in_use() and _same_world(node, target):
@@ -68,58 +60,29 @@ def handler(
     else:
         node = _newest = _reuse_or_create(node, target)
         _exits.watch_interrupts()
-        try:
-            node.rendezvous(timeout)
-        except BaseException:
-            _forget_failed_init()
-            raise
+        node.rendezvous(timeout)
     generation, store = node.generation, node.store
     assert generation is not None, "a rendezvous without a generation"
     assert store is not None, "a rendezvous without a store"
-    with _guarding_init(node, generation):  # torch drops this generator when its init returns.
-        yield (store, generation.rank, generation.world_size)
+    yield (store, generation.rank, generation.world_size)
     raise RuntimeError(f"{target.url}: call init_process_group again for a new rendezvous")
 
 
-@contextlib.contextmanager
-def _guarding_init(node: ProcessNode, generation: Generation) -> Iterator[None]:
-    """Make an init fail that waits in the store for a lost peer, deaf even to Ctrl-C."""
-    port, over = node.store_address(generation, RuntimeError).port, generation.lifetime.over
-    woken: Latch[bool] = Latch()
-    done: Latch[bool] = Latch()
+@functools.cache
+def _forget_failed_inits() -> None:
+    """torch names a group by a count that includes failed ones. A newcomer would use another name.
 
-    def is_unfinished() -> bool:
-        return node.generation is generation and node.store is not None and not _in_use()
+    It takes the name before it calls `handler`, and tells that of no later failure.
+    """
+    c10d = dist.distributed_c10d
+    original = c10d._process_group_name
 
-    def guard() -> None:
-        woken.wait(None)
-        # If only the server has forgotten the job, its processes may all be there.
-        if generation.over.kind != "server_restarted" and not done.wait(LATE_S) and is_unfinished():
-            text = "rdzv[%s] init_process_group will fail, because its generation has ended: %s"
-            log.warning(text, generation.run, generation.over.reason)
-            _forget_failed_init()
-            with contextlib.suppress(OSError):  # There is no /proc.
-                shut_down(socket.SHUT_RD, lambda sock: sock.getpeername()[1] == port)
+    def name(*args: Any, **kwargs: Any) -> Any:
+        if not dist.is_initialized():
+            c10d._world.group_count = 0
+        return original(*args, **kwargs)
 
-    key = over.then(lambda: woken.set(True))
-    thread = threading.Thread(target=guard, name="rdzv-init-guard", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        over.cancel(key)
-        done.set(True)
-        woken.set(True)
-        if thread is not threading.current_thread():  # A garbage collection may run this anywhere.
-            thread.join(LATE_S)
-        if is_unfinished():
-            _forget_failed_init()
-
-
-def _forget_failed_init() -> None:
-    """torch names a group by a count, also a failed one. A newcomer would use another name."""
-    if not dist.is_initialized():
-        dist.distributed_c10d._world.group_count = 0
+    vars(c10d)["_process_group_name"] = name
 
 
 def _reuse_or_create(node: ProcessNode | None, target: InitUrl) -> ProcessNode:

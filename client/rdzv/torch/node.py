@@ -1,9 +1,13 @@
 """A node as torch needs it: a client, plus the address and the probe of the workers' store."""
 
+import contextlib
 import dataclasses
 import logging
 import os
+import socket
+import sys
 import time
+import traceback
 from collections.abc import Callable
 from datetime import timedelta
 
@@ -13,6 +17,7 @@ from torch.distributed import DistError, Store, TCPStore
 from rdzv import interfaces
 from rdzv.blocking import Client, Generation
 from rdzv.endpoint import Endpoint
+from rdzv.engine.background import LazyThread
 from rdzv.errors import (
     DuplicateRank,
     GenerationEnded,
@@ -44,6 +49,12 @@ STORE_SERVED = "rdzv/store_served"
 """Rank 0 sets this key once its store listens. A TCPStore client cannot be interrupted while it
 connects, whereas a wait for this key ends with the generation and says why.
 """
+
+STORE_TRY_S = 60.0
+"""One try to connect to it includes a reverse lookup, which takes 30 s with dead name servers."""
+
+LATE_S = 2.0
+"""An init may still complete this long after its generation. A faster peer may have rejoined."""
 
 WORLD_OPTIONS = ("min_nodes", "max_nodes", "node_unit", "worker_store")
 """The server keeps these until all nodes of the job have left, or all survivors ask for others."""
@@ -202,6 +213,7 @@ class ProcessNode(Node):
         self._follows = follows
         self.generation: Generation | None = None
         self.store: Store | None = None
+        self._is_joining = False
         run, launch = identify(
             target.run, target.options["max_nodes"], find_command(), os.environ, spare=target.spare
         )
@@ -260,13 +272,17 @@ class ProcessNode(Node):
     def rendezvous(self, timeout: timedelta) -> Generation:
         """Join a new generation and open its store, each within the process group's `timeout`.
 
-        On any error the node leaves. A spare exits with 0 if the run finishes without it.
+        On any error but the end of that generation the node leaves. A spare exits with 0 if the run
+        finishes without it.
         """
-        self.store = None
+        self.store, self._is_joining = None, True
         try:
             generation = self._connect_and_join(timeout.total_seconds())
             self._check_rank(generation)
+            self.generation, self._is_joining = generation, False
             self.store = self._open_store(generation, timeout)
+        except GenerationEnded:
+            raise  # The script may try again, as a survivor.
         except (RdzvError, KeyboardInterrupt, SystemExit) as error:
             self.end("drained", f"{type(error).__name__} while it joined")
             if isinstance(error, RunFinished) and self.target.spare:
@@ -280,7 +296,6 @@ class ProcessNode(Node):
         except BaseException as error:  # it may have joined, so the others must know
             self.end("failed", f"{type(error).__name__} in init_process_group")
             raise
-        self.generation = generation
         return generation
 
     def end(self, kind: LeaveKind, detail: str = "", exit_code: int | None = None) -> None:
@@ -334,6 +349,8 @@ class ProcessNode(Node):
         master = self.store_address(generation, RuntimeError)
         here = Workers({os.getpid(): generation.rank}, 1, generation.world_size)
         self.watch(generation, master, lambda: here)
+        guard = LazyThread("rdzv-init-guard", lambda: self._fail_init(generation, master.port))
+        generation.lifetime.over.then(lambda: self.engine.start_later(guard, LATE_S))
         world = generation.world_size
         if generation.rank == 0 and not self.server_store:
             store = TCPStore(LOOPBACK, master.port, world, True, timeout, wait_for_workers=False)
@@ -344,11 +361,31 @@ class ProcessNode(Node):
             generation.kv.wait([STORE_SERVED], timeout.total_seconds())
         return _connect_to_store(master, generation, timeout)
 
+    def _fail_init(self, generation: Generation, port: int) -> None:
+        """An init would wait in the store for a lost peer, deaf even to Ctrl-C."""
+        is_current = self.generation is generation and not self._is_joining
+        # If only the server has forgotten the job, its processes may all be there.
+        if is_current and generation.over.kind != "server_restarted" and _is_in_init():
+            text = "rdzv[%s] torch's init will fail, because its generation has ended: %s"
+            log.warning(text, generation.run, generation.over.reason)
+            with contextlib.suppress(OSError):  # There is no /proc.
+                store_sockets.shut_down(socket.SHUT_RD, lambda one: one.getpeername()[1] == port)
+
+
+def _is_in_init() -> bool:
+    stacks = map(traceback.walk_stack, sys._current_frames().values())
+    return any(
+        frame.f_code.co_name in ("init_process_group", "init_rpc")
+        and "/torch/distributed/" in frame.f_code.co_filename
+        for stack in stacks
+        for frame, _ in stack
+    )
+
 
 def _connect_to_store(master: Endpoint, generation: Generation, timeout: timedelta) -> Store:
-    """Connect in short tries, because rank 0 may have died since it opened its store."""
+    """Connect in several tries, because rank 0 may have died since it opened its store."""
     deadline = time.monotonic() + timeout.total_seconds()
-    one_try = min(timeout, timedelta(seconds=store_sockets.CONNECT_S))
+    one_try = min(timeout, timedelta(seconds=STORE_TRY_S))
     while True:
         left = timedelta(seconds=deadline - time.monotonic())
         try:

@@ -25,6 +25,9 @@ RESERVE = 64
 UNLIMITED = 1 << 20
 """This stands for `unlimited` open files. It is the most that Linux allows by default."""
 
+LINGER_SHARE = 1 / 16
+"""This is half of the connections that the quota of one run leaves for the others."""
+
 OPENINGS_MAX = 256
 """A hello takes one round trip, so this many openings let in thousands of clients a second. The
 limit bounds what strangers can cost in memory and handshakes.
@@ -108,6 +111,7 @@ class Admission:
         self.openings_max = quarter if openings_max is None else openings_max
         self.evicted = self.turned_away = 0
         self._connections: set[object] = set()
+        self._lingering: set[object] = set()
         self._openings: dict[object, _Opening] = {}
         """The oldest comes first."""
         self._aside: dict[object, _Opening] = {}
@@ -228,7 +232,14 @@ class Admission:
             self._connections.add(new)
             self.greeted(old)
 
+    def may_linger(self, entry: object) -> bool:
+        """Return True if a connection that belongs to no run any more may stay open for a while."""
+        if len(self._lingering) < self.connections_max * LINGER_SHARE:
+            self._lingering.add(entry)
+        return entry in self._lingering
+
     def closed(self, entry: object) -> None:
+        self._lingering.discard(entry)
         if entry in self._connections:
             self._connections.remove(entry)
             self._count_failure(self._aside.pop(entry, None) or self._drop_opening(entry, -1))

@@ -291,12 +291,24 @@ class Server:
             if not commit.clean:
                 for close in (one for one in effects if isinstance(one, events.Close)):
                     self._count_abandoned(self._connections.get(close.conn))
-                    if close.goodbye is None:  # It reveals nothing, and no quota counts it now.
-                        self._to_clients(close)
+                self._hasten_closes(effects)
                 if payer is not None:  # A reply that waits for an earlier commit holds memory too.
                     self._charge(payer, effects, message)
         if self.tables.waking:
             self._wake_in_portions(connection)
+
+    def _hasten_closes(self, effects: list[events.Effect]) -> None:
+        """No quota counts a connection whose end waits for a commit, so only a few may wait.
+
+        An abort reveals nothing. Its client reconnects, and hears the reason then.
+        """
+        for one in effects:
+            if isinstance(one, events.Close | events.StoreClose) and one.conn in self._streams:
+                stream = self._streams[one.conn]
+                has_last_words = isinstance(one, events.StoreClose) or one.goodbye is not None
+                if not (has_last_words and self.admission.may_linger(stream)):
+                    self._connections.pop(one.conn, None)
+                    stream.abort()
 
     def _count_abandoned(self, connection: Connection | None) -> None:
         """Count a new client that hangs up or is replaced before its welcome."""
@@ -344,6 +356,8 @@ class Server:
             self._execute(read_only.take_idle_closes(effects))
         if effects:
             commit.take(effects)
+        if not commit.clean:
+            self._hasten_closes(effects)
         if isinstance(written, events.Persist):
             for run, changes in by_run(self.tables, written.changes).items():
                 if self._charge(run, [events.Persist(changes)]):

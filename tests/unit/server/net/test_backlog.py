@@ -623,6 +623,28 @@ async def test_only_hellos_of_clients_that_are_gone_count_against_their_run(
     await until(lambda: not run.abandoned.used)
 
 
+async def test_only_a_few_replaced_connections_wait_for_a_slow_commit(
+    serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_commit, "HANG_S", 600)
+    rig, stored = await serve(stored=Stored(disk, {}, "disk")), threading.Event()
+    rig.server.admission.connections_max = 32
+    peers = [await rig.connect(PREAMBLE) for _ in "abcde"]
+    for name, peer in zip("abcde", peers, strict=True):
+        await peer.ask(hello_of(name), msg.Welcome)
+    superseded = rig.server.tables.superseded
+    disk.commit.side_effect = lambda *_: stored.wait(60)
+    try:
+        for name in "abcde":
+            again = msgspec.structs.replace(hello_of(name), incarnation=b"2" * 16)
+            (await rig.connect(PREAMBLE)).send(again)
+        await until(lambda: len(superseded) == 5)
+        await until(lambda: len(rig.server._streams) == 5 + 2)
+    finally:
+        stored.set()
+    assert (await peers[0].expect(msg.Goodbye)).code == ErrorCode.FENCED
+
+
 @pytest.mark.parametrize("hangs", [False, True])
 async def test_a_session_that_resumes_behind_a_slow_commit_holds_one_connection(
     serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch, *, hangs: bool

@@ -56,6 +56,18 @@ def watch_models() -> None:
         _watch_errors(owner, name)
 
 
+@functools.cache
+def watch_waits() -> None:
+    """Give the wait for a collective's handle a frame, which shows where its thread sleeps."""
+    original = torch.distributed.Work.wait
+
+    def wait(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return original(self, *args, **kwargs)
+
+    skip_code(wait.__code__)
+    torch.distributed.Work.wait = wait
+
+
 def _watch_errors(owner: object, name: str) -> None:
     function = getattr(owner, name)
 

@@ -26,6 +26,7 @@ from rdzv.exits import is_unrelated_to_its_context
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.patches.checkpoints import kill_helper, pin_checkpoints
 from rdzv.torch.inprocess.patches.threads import ABANDON_S, abandon
+from rdzv.torch.inprocess.patches.wrapping import watch_waits
 from rdzv.torch.inprocess.worker.gap import COLLECTIVES, Gap, refusal, refuse_saves
 from rdzv.torch.inprocess.worker.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.worker.sleep import Sleep
@@ -231,6 +232,8 @@ class Groups:
         self._replaces_groups = True  # A reconfigurable group is never closed, so it is never shut.
         if self._nccl:
             os.environ.update(NCCL_SETTINGS)
+        else:
+            watch_waits()
         os.environ.pop(GLOO_LAZY, None)
         if dist.is_initialized():
             self._touch()

@@ -1,7 +1,5 @@
 """Tells a thread that is stuck in gloo from one that is busy with something else."""
 
-import linecache
-import os
 import sys
 import time
 from types import FrameType
@@ -14,8 +12,6 @@ PLACES = (
     "distributed/distributed_c10d.py", "distributed/_functional_collectives.py",
     "distributed/utils.py", "nn/parallel/distributed.py", "autograd/graph.py", wrapping.__file__,
 )  # fmt: skip
-
-_PASSING_ON = ("torch/_ops.py", "torch/futures/__init__.py")
 
 
 class Sleep:
@@ -35,12 +31,7 @@ class Sleep:
 
 
 def communicates(top: FrameType) -> bool:
-    """Judge a thread by its innermost frame. The `wait` of a collective's handle has none, because
-    it is written in C++. Those of Python's events, queues and processes do.
-    """
-    while top.f_code.co_filename.endswith(_PASSING_ON) and top.f_back is not None:
+    """Judge a thread by its innermost frame. A functional collective waits in an operator."""
+    while top.f_code.co_filename.endswith("torch/_ops.py") and top.f_back is not None:
         top = top.f_back
-    file = top.f_code.co_filename
-    if os.path.dirname(file) == os.path.dirname(__file__):  # Our own waits end with the world.
-        return False
-    return file.endswith(PLACES) or ".wait(" in linecache.getline(file, top.f_lineno or 0)
+    return top.f_code.co_filename.endswith(PLACES)

@@ -16,6 +16,8 @@ from torch.distributed import distributed_c10d as c10d
 
 from rdzv.torch.inprocess.patches.threads import ABANDON_S, abandon
 
+_PARAMETERS = "group_size", "group_rank", "global_ranks_in_group", "backend"
+
 
 class Subgroups:
     """Serves the groups that a script or its mesh creates in a world."""
@@ -27,9 +29,12 @@ class Subgroups:
     def serving(self) -> Iterator[None]:
         original = c10d._new_process_group_helper
 
-        def create(size: int, rank: Any, ranks: Any, backend: str, *args: Any, **more: Any) -> Any:
-            call = functools.partial(original, size, rank, ranks, backend, *args, **more)
-            waits = size > 1 and "gloo" in backend and "nccl" not in backend
+        @functools.wraps(original)
+        def create(*args: Any, **kwargs: Any) -> Any:
+            call = functools.partial(original, *args, **kwargs)
+            given = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+            backend = str(given.get("backend"))
+            waits = given.get("group_size", 0) > 1 and "gloo" in backend and "nccl" not in backend
             return self._in_thread(call) if waits else call()
 
         vars(c10d)["_new_process_group_helper"] = create

@@ -6,10 +6,13 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
+from types import FrameType
 
 import pytest
+import torch
 import torch.distributed as dist
 
+from rdzv.torch.inprocess.patches.wrapping import watch_waits
 from rdzv.torch.inprocess.worker.sleep import PLACES, Sleep, communicates
 from tests.kit.wait import TIMEOUT_S, until
 
@@ -25,15 +28,12 @@ def pair() -> Iterator[list[dist.ProcessGroupGloo]]:
     groups.clear()
 
 
-@pytest.mark.parametrize("kind", ["handle", "future"])
-def test_the_wait_for_a_collective_counts(pair: list[dist.ProcessGroupGloo], kind: str) -> None:
-    work = pair[0].barrier()
-    handle = work if kind == "handle" else work.get_future()
-
-    def script() -> None:
-        handle.wait()
-
-    thread = threading.Thread(target=script)
+def test_the_wait_for_a_collective_counts(
+    pair: list[dist.ProcessGroupGloo], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dist.Work, "wait", vars(dist.Work)["wait"])
+    watch_waits.__wrapped__()
+    thread = threading.Thread(target=pair[0].barrier().wait)
     thread.start()
     try:
         sleep = Sleep(thread.ident or 0)
@@ -43,15 +43,19 @@ def test_the_wait_for_a_collective_counts(pair: list[dist.ProcessGroupGloo], kin
         thread.join()
 
 
-def test_the_wait_for_an_event_does_not_count() -> None:
-    event = threading.Event()
-    thread = threading.Thread(target=lambda: event.wait(TIMEOUT_S))
+def test_the_wait_for_a_future_does_not_count_because_it_may_be_local_work() -> None:
+    future: torch.futures.Future[None] = torch.futures.Future()
+    thread = threading.Thread(target=future.wait)
     thread.start()
+
+    def top() -> FrameType:
+        return sys._current_frames()[thread.ident or 0]
+
     try:
-        until(lambda: event._cond._waiters, TIMEOUT_S, "it waits")  # type: ignore[attr-defined]
-        assert not communicates(sys._current_frames()[thread.ident or 0])
+        until(lambda: "torch/futures" in top().f_code.co_filename, TIMEOUT_S, "it waits")
+        assert not communicates(top())
     finally:
-        event.set()
+        future.set_result(None)
         thread.join()
 
 

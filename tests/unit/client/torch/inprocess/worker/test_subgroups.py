@@ -54,6 +54,6 @@ def test_nccl_stays_in_the_thread_that_has_chosen_its_gpu(
 
 
 def test_an_error_reaches_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(c10d, "_new_process_group_helper", lambda *_: 1 / 0)
+    monkeypatch.setattr(c10d, "_new_process_group_helper", lambda **_: 1 / 0)
     with Subgroups().serving(), pytest.raises(ZeroDivisionError):
-        create("gloo")
+        vars(c10d)["_new_process_group_helper"](group_size=2, backend="gloo")
