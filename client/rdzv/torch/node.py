@@ -363,13 +363,19 @@ class ProcessNode(Node):
 
     def _fail_init(self, generation: Generation, port: int) -> None:
         """An init would wait in the store for a lost peer, deaf even to Ctrl-C."""
-        is_current = self.generation is generation and not self._is_joining
+
+        def is_stuck() -> bool:
+            return self.generation is generation and not self._is_joining and _is_in_init()
+
         # If only the server has forgotten the job, its processes may all be there.
-        if is_current and generation.over.kind != "server_restarted" and _is_in_init():
-            text = "rdzv[%s] torch's init will fail, because its generation has ended: %s"
-            log.warning(text, generation.run, generation.over.reason)
+        if generation.over.kind == "server_restarted" or not is_stuck():
+            return
+        text = "rdzv[%s] torch's init will fail, because its generation has ended: %s"
+        log.warning(text, generation.run, generation.over.reason)
+        while is_stuck():  # A client that has yet to be greeted connects again.
             with contextlib.suppress(OSError):  # There is no /proc.
                 store_sockets.shut_down(socket.SHUT_RD, lambda one: one.getpeername()[1] == port)
+            time.sleep(LATE_S)
 
 
 def _is_in_init() -> bool:
