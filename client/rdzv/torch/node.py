@@ -50,9 +50,6 @@ STORE_SERVED = "rdzv/store_served"
 connects, whereas a wait for this key ends with the generation and says why.
 """
 
-STORE_TRY_S = 60.0
-"""One try to connect to it includes a reverse lookup, which takes 30 s with dead name servers."""
-
 LATE_S = 2.0
 """An init may still complete this long after its generation. A faster peer may have rejoined."""
 
@@ -391,7 +388,7 @@ def _is_in_init() -> bool:
 def _connect_to_store(master: Endpoint, generation: Generation, timeout: timedelta) -> Store:
     """Connect in several tries, because rank 0 may have died since it opened its store."""
     deadline = time.monotonic() + timeout.total_seconds()
-    one_try = min(timeout, timedelta(seconds=STORE_TRY_S))
+    one_try = min(timeout, store_sockets.OPEN_TIMEOUT)
     while True:
         left = timedelta(seconds=deadline - time.monotonic())
         try:

@@ -10,7 +10,12 @@ from datetime import timedelta
 from torch.distributed import DistNetworkError
 
 CONNECT_S = 5.0
-"""The timeout for connecting to a store. torch would keep trying a dead one for half an hour."""
+"""The timeout of a plain connection that looks for a store."""
+
+OPEN_TIMEOUT = timedelta(seconds=60)
+"""torch would keep trying a dead store for half an hour. But its reverse lookups count too, and
+take up to 30 s with dead name servers.
+"""
 
 RETRY_MIN_S, RETRY_MAX_S = 0.001, 0.1
 """Pauses while rank 0 opens its store. torch's own client would sleep for 0.3 s or more."""

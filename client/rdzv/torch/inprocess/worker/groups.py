@@ -31,7 +31,7 @@ from rdzv.torch.inprocess.worker.gap import COLLECTIVES, Gap, refusal, refuse_sa
 from rdzv.torch.inprocess.worker.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.worker.sleep import Sleep
 from rdzv.torch.inprocess.worker.subgroups import Subgroups
-from rdzv.torch.store_sockets import CONNECT_S, await_listener, shut_down
+from rdzv.torch.store_sockets import CONNECT_S, OPEN_TIMEOUT, await_listener, shut_down
 
 NCCL_SETTINGS = {
     # Otherwise torch aborts on its own, before the other gates are shut, and ends the process.
@@ -167,9 +167,8 @@ def open_store(stay: Stay, timeout: timedelta) -> dist.Store:
     if stay.over:  # After a restart of the server, a later world's store may have this port.
         raise dist.DistNetworkError(f"the world has ended: {stay.over}")
     store = dist.TCPStore(
-        host, port, None, serves, timedelta(seconds=CONNECT_S),
-        wait_for_workers=False, multi_tenant=True,
-    )  # fmt: skip
+        host, port, None, serves, OPEN_TIMEOUT, wait_for_workers=False, multi_tenant=True
+    )
     store.set_timeout(timeout)
     return store
 
