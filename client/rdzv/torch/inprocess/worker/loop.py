@@ -494,7 +494,8 @@ class _Trainer(Ordinary):
                 self._end(Did.DETACH, "some ranks run a script that does not use elastic()")
             elif parts is not None:
                 self._groups.gap.end()  # This state fits any world.
-                world.restored_from = self.restore(parts, self._load, rebuilt=False)
+                with self._groups.subgroups.serving():
+                    world.restored_from = self.restore(parts, self._load, rebuilt=False)
             else:
                 self._gate.guard(Parts(()))
                 if not link.counts_steps:  # Otherwise the body will call `restore`.

@@ -9,8 +9,8 @@ import torch
 from rdzv.torch.inprocess.patches import wrapping
 
 PLACES = (
-    "distributed/distributed_c10d.py", "distributed/_functional_collectives.py",
-    "distributed/utils.py", "nn/parallel/distributed.py", "autograd/graph.py", wrapping.__file__,
+    "distributed/distributed_c10d.py", "distributed/utils.py", "nn/parallel/distributed.py",
+    "autograd/graph.py", wrapping.__file__,
 )  # fmt: skip
 
 
@@ -31,7 +31,7 @@ class Sleep:
 
 
 def communicates(top: FrameType) -> bool:
-    """Judge a thread by its innermost frame. A functional collective waits in an operator."""
-    while top.f_code.co_filename.endswith("torch/_ops.py") and top.f_back is not None:
-        top = top.f_back
+    """Judge a thread by its innermost frame. A compiled collective waits in an operator."""
+    if top.f_code.co_filename.endswith("torch/_ops.py"):
+        return "c10d" in str(top.f_locals.get("self"))
     return top.f_code.co_filename.endswith(PLACES)

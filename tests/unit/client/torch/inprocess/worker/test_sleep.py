@@ -7,6 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from types import FrameType
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -57,6 +59,14 @@ def test_the_wait_for_a_future_does_not_count_because_it_may_be_local_work() -> 
     finally:
         future.set_result(None)
         thread.join()
+
+
+def test_only_an_operator_of_a_collective_counts() -> None:
+    def inside(operator: object) -> Any:
+        return Mock(f_code=Mock(co_filename=torch._ops.__file__), f_locals={"self": operator})
+
+    assert communicates(inside(torch.ops._c10d_functional.wait_tensor.default))
+    assert not communicates(inside(torch.ops.aten.mm.default))
 
 
 def test_each_place_exists() -> None:
