@@ -271,7 +271,6 @@ def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Ref
         # A server that is cut off stops sparing them once it has heard the new node for a while.
         spared_s = silence.VISIT_S + one.lease_s
         left_s = max(left_s, spared_s if one.cut_off else leases.expires_at(tables, one) - tables.t)
-    session.was_put_off = True
     action = (
         f"No node of that job answers, and they expire in {words.seconds(left_s)}. "
         "Try again then, or use another run id."
@@ -280,6 +279,7 @@ def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Ref
     pause_s = min(left_s + ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX)
     if timeout_ms / 1000 <= left_s + ASK_AGAIN_S_MIN:
         return Refused(mismatch.code, mismatch.message, action)
+    session.joining_until = tables.t + pause_s + session.lease_s
     return RefusedUnread(mismatch.code, mismatch.message, action, round(pause_s * 1000))
 
 

@@ -276,7 +276,7 @@ def _is_witness(tables: Tables, session: Session) -> bool:
     state = tables.silence
     missing = state.since is not None or (bool(tables.settings.leader) and not state.reached)
     new = session.seen_since_start and tables.t < session.opened_at + VISIT_S
-    may_be_node = session.peer_host != session.local_host or session.was_put_off
+    may_be_node = session.peer_host != session.local_host or tables.t < session.joining_until
     return may_be_node and not (missing and new)
 
 

@@ -90,8 +90,8 @@ class Session:
     """It is kept beyond its lease, because the server hears nobody at all."""
     was_cut_off: bool = False
     """It was kept in that way, and has not returned since."""
-    was_put_off: bool = False
-    """It could not join because of a job that does not answer. So it is no mere key client."""
+    joining_until: float = -math.inf
+    """Its join was put off, and it will ask again before then. So it is no mere key client."""
     stored_again_at: float = float("-inf")
     """The start of the extra lease that it got when the storage recovered."""
     round_trip_s: float = 0.0

@@ -456,6 +456,15 @@ def test_l2_a_job_that_returns_with_another_size_outlasts_its_dead_nodes(peer: s
     lab.advance(6)
     again = lab.node("c", rules=policy(1), peer=peer).join()
     assert again.joined is None
-    beat_all(lab, [again], VISIT_S + 8)
+    for _ in range(round(VISIT_S) + 8):
+        beat_all(lab, [again if again.joined else again.join()], 1)
     assert len(lab.reported("node_lost")) == len(nodes)
-    assert again.join().rank == 0
+    assert again.rank == 0
+
+
+def test_l7_a_local_client_that_has_stopped_joining_proves_nothing() -> None:
+    lab, nodes = _new_leader()
+    notebook = lab.node("c", rules=policy(1), peer="10.0.0.1").join()
+    beat_all(lab, [notebook, *(node.resume() for node in nodes)], 60)
+    beat_all(lab, [notebook], 30)
+    assert not lab.reported("node_lost")
