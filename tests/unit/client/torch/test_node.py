@@ -89,9 +89,14 @@ def test_the_loss_of_rank_0_before_it_serves_the_store_is_reported_at_once(
     server.on(Join, lambda ask: as_rank_1(1))
     server.on(KvWait, lambda ask: refusal)
     node = make(server)
-    with pytest.raises(GenerationEnded, match="a was lost"):
-        node.rendezvous(TIMEOUT)
-    assert server.wait_for(Leave).kind == "drained"
+    try:
+        for _ in range(2):
+            with pytest.raises(GenerationEnded, match="a was lost"):
+                node.rendezvous(TIMEOUT)
+        assert len(server.all(Join)) == 2
+        assert not server.all(Leave), "it keeps its place for the next try"
+    finally:
+        node.end("drained")
 
 
 def test_with_worker_store_server_all_ranks_are_clients_of_the_server(server: FakeServer) -> None:
