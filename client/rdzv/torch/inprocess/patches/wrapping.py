@@ -58,14 +58,20 @@ def watch_models() -> None:
 
 @functools.cache
 def watch_waits() -> None:
-    """Give the wait for a collective's handle a frame, which shows where its thread sleeps."""
-    original = torch.distributed.Work.wait
+    """Give the wait for a handle or a future a frame, which shows where its thread sleeps."""
+    work: Any = torch.distributed.Work
+    future: Any = torch._C.Future
+    of_work, of_future = work.wait, future.wait
 
     def wait(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return original(self, *args, **kwargs)
+        return of_work(self, *args, **kwargs)
+
+    def wait_for_future(self: Any) -> Any:
+        return of_future(self)
 
     skip_code(wait.__code__)
-    torch.distributed.Work.wait = wait
+    skip_code(wait_for_future.__code__)
+    work.wait, future.wait = wait, wait_for_future
 
 
 def _watch_errors(owner: object, name: str) -> None:

@@ -10,6 +10,7 @@ import re
 import socket
 import sys
 import threading
+import time
 import traceback
 import weakref
 from collections.abc import Callable, Iterator
@@ -50,11 +51,6 @@ a connection, where nothing can interrupt it.
 
 WATCH_S = 0.05
 """How often to look for NCCL errors. torch's watchdog notes them every 0.1 s but raises nothing."""
-
-STUCK_S = 1.0
-"""A thread that sleeps this long in gloo, which has no connections left, will never wake up. gloo
-forgets the waiter of a message that is under way when its connection breaks.
-"""
 
 FREEING_CAN_DEADLOCK = torch.__version__ < (2, 13)
 """In torch 2.6, gloo's destructor holds the GIL and waits for a thread that may need it to free the
@@ -416,7 +412,7 @@ class Groups:
                     interrupted = stay
                     if self._replaces_groups and not (link.counts_steps or stay.own_steps):
                         self._refuse_collectives(stay.over)
-                    if not self._nccl and sleep.in_collective_s() > STUCK_S:
+                    if not self._nccl and sleep.is_stuck(time.monotonic()):
                         link.tell(Did.GIVE_UP, "gloo does not return from a broken collective")
                 elif busy and self._nccl and not stay.over and (error := self._nccl_error()):
                     link.break_world(error, stay)

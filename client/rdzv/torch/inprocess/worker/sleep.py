@@ -1,5 +1,9 @@
-"""Tells a thread that is stuck in gloo from one that is busy with something else."""
+"""Tells a thread that is stuck in gloo from one that is busy with something else.
 
+gloo forgets the waiter of a message that is under way when its connection breaks.
+"""
+
+import math
 import sys
 import time
 from types import FrameType
@@ -8,6 +12,12 @@ import torch
 
 from rdzv.torch.inprocess.patches import wrapping
 
+STUCK_S = 1.0
+"""A thread that sleeps this long in gloo, which has no connections left, will never wake up."""
+
+PROBABLY_STUCK_S = 30.0
+"""A thread may also wait for its GPU, or for a future of other work. Those rarely take so long."""
+
 PLACES = (
     "distributed/distributed_c10d.py", "distributed/utils.py", "nn/parallel/distributed.py",
     "autograd/graph.py", wrapping.__file__,
@@ -15,23 +25,28 @@ PLACES = (
 
 
 class Sleep:
-    """Measures how long a thread has been asleep in torch's communication."""
+    """Watches one thread after gloo's connections were cut."""
 
     def __init__(self, thread: int) -> None:
         self._thread = thread
         self._cpu_s = self._since = 0.0
 
-    def in_collective_s(self) -> float:
+    def is_stuck(self, now: float) -> bool:
         cpu_s = time.clock_gettime(time.pthread_getcpuclockid(self._thread))
-        top = sys._current_frames()[self._thread]
-        # With a GPU, another thread runs the backward pass, and this one sleeps meanwhile.
-        if cpu_s != self._cpu_s or not communicates(top) or torch.cuda.is_initialized():
-            self._cpu_s, self._since = cpu_s, time.monotonic()
-        return time.monotonic() - self._since
+        if cpu_s != self._cpu_s:
+            self._cpu_s, self._since = cpu_s, now
+        return now - self._since > patience_s(sys._current_frames()[self._thread])
 
 
-def communicates(top: FrameType) -> bool:
-    """Judge a thread by its innermost frame. A compiled collective waits in an operator."""
-    if top.f_code.co_filename.endswith("torch/_ops.py"):
+def patience_s(top: FrameType) -> float:
+    """Return how long a thread may sleep with this innermost frame."""
+    if not _communicates(top):
+        return math.inf
+    may_work = top.f_code.co_name == "wait_for_future" or torch.cuda.is_initialized()
+    return PROBABLY_STUCK_S if may_work else STUCK_S
+
+
+def _communicates(top: FrameType) -> bool:
+    if top.f_code.co_filename.endswith("torch/_ops.py"):  # A compiled collective waits there.
         return "c10d" in str(top.f_locals.get("self"))
     return top.f_code.co_filename.endswith(PLACES)

@@ -1,24 +1,27 @@
 """Which sleeping threads count as stuck in gloo."""
 
+import math
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
-from types import FrameType
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 import torch
 import torch.distributed as dist
+from torch.futures import wait_all
 
 from rdzv.torch.inprocess.patches.wrapping import watch_waits
-from rdzv.torch.inprocess.worker.sleep import PLACES, Sleep, communicates
+from rdzv.torch.inprocess.worker.sleep import PLACES, PROBABLY_STUCK_S, STUCK_S, Sleep, patience_s
 from tests.kit.wait import TIMEOUT_S, until
 
 pytestmark = pytest.mark.torch
+
+Wait = Callable[[dist.Work], object]
 
 
 @pytest.fixture
@@ -30,43 +33,61 @@ def pair() -> Iterator[list[dist.ProcessGroupGloo]]:
     groups.clear()
 
 
-def test_the_wait_for_a_collective_counts(
+@pytest.fixture
+def stuck_after(
     pair: list[dist.ProcessGroupGloo], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dist.Work, "wait", vars(dist.Work)["wait"])
+) -> Callable[[Wait], float]:
+    """Let a thread wait for a barrier, and return after how many seconds it counts as stuck."""
+    for kind in (dist.Work, torch._C.Future):
+        monkeypatch.setattr(kind, "wait", vars(kind)["wait"])
     watch_waits.__wrapped__()
-    thread = threading.Thread(target=pair[0].barrier().wait)
-    thread.start()
-    try:
-        sleep = Sleep(thread.ident or 0)
-        until(lambda: sleep.in_collective_s() > 0.1, TIMEOUT_S, "the sleep is noticed")
-    finally:
-        pair[1].barrier().wait()
-        thread.join()
+
+    def measure(wait: Wait) -> float:
+        thread = threading.Thread(target=wait, args=(pair[0].barrier(),))
+        thread.start()
+        try:
+            sleep = Sleep(thread.ident or 0)
+            until(lambda: sleep.is_stuck(0) or sleep.is_stuck(1e6), TIMEOUT_S, "it sleeps")
+            return patience_s(sys._current_frames()[thread.ident or 0])
+        finally:
+            pair[1].barrier().wait()
+            thread.join()
+
+    return measure
 
 
-def test_the_wait_for_a_future_does_not_count_because_it_may_be_local_work() -> None:
-    future: torch.futures.Future[None] = torch.futures.Future()
-    thread = threading.Thread(target=future.wait)
-    thread.start()
+def test_the_wait_for_a_collective_counts(stuck_after: Callable[[Wait], float]) -> None:
+    assert stuck_after(lambda work: work.wait()) == STUCK_S
 
-    def top() -> FrameType:
-        return sys._current_frames()[thread.ident or 0]
 
-    try:
-        until(lambda: "torch/futures" in top().f_code.co_filename, TIMEOUT_S, "it waits")
-        assert not communicates(top())
-    finally:
-        future.set_result(None)
-        thread.join()
+@pytest.mark.parametrize(
+    "wait", [lambda work: work.get_future().wait(), lambda work: wait_all([work.get_future()])]
+)
+def test_a_future_gets_more_time_because_it_may_be_local_work(
+    stuck_after: Callable[[Wait], float], wait: Wait
+) -> None:
+    assert stuck_after(wait) == PROBABLY_STUCK_S
+
+
+def test_a_worker_with_a_gpu_gets_more_time(
+    stuck_after: Callable[[Wait], float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    assert stuck_after(lambda work: work.wait()) == PROBABLY_STUCK_S
+
+
+def test_a_thread_that_has_run_since_is_not_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rdzv.torch.inprocess.worker.sleep.patience_s", lambda _: STUCK_S)
+    sleep = Sleep(threading.get_ident())
+    assert not any(sleep.is_stuck(now) for now in (0, 1e6))
 
 
 def test_only_an_operator_of_a_collective_counts() -> None:
     def inside(operator: object) -> Any:
         return Mock(f_code=Mock(co_filename=torch._ops.__file__), f_locals={"self": operator})
 
-    assert communicates(inside(torch.ops._c10d_functional.wait_tensor.default))
-    assert not communicates(inside(torch.ops.aten.mm.default))
+    assert patience_s(inside(torch.ops._c10d_functional.wait_tensor.default)) == STUCK_S
+    assert patience_s(inside(torch.ops.aten.mm.default)) == math.inf
 
 
 def test_each_place_exists() -> None:
