@@ -91,8 +91,9 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
 def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker) -> Welcome:
     """Attach a training process to its agent's node and generation."""
     rights.check_hello(connection, hello)
-    first = tables.identity.epoch
-    if not first <= hello.fence.epoch <= max(first, tables.later_epoch):
+    # The fresh epoch counts before any run uses it. Otherwise the answer would reveal other runs.
+    first, fresh = tables.identity.epoch, tables.identity.fresh_epoch
+    if not first <= hello.fence.epoch <= max(first, fresh, tables.later_epoch):
         raise _unknown_epoch(tables, hello.fence.epoch)
     run = tables.runs.get(hello.run)
     if run is None:

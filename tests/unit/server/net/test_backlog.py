@@ -17,6 +17,7 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.core import events
 from rdzv_server.core.rules import views
+from rdzv_server.core.rules.tcpstore import LINGER_S
 from rdzv_server.core.state import clock
 from rdzv_server.net import backlog, pacing, postponed, stream
 from rdzv_server.net.backlog import Backlog, Room
@@ -24,7 +25,7 @@ from rdzv_server.net.pacing import Share
 from rdzv_server.storage import group_commit
 from rdzv_server.storage.base import Changes, StorageError, Stored
 from tests.lab import some
-from tests.unit.proto.tcpstore_bytes import HELLO, YES, blob, get, set_, wait
+from tests.unit.proto.tcpstore_bytes import HELLO, YES, blob, get, ping, set_, wait
 from tests.unit.server.net.conftest import Logged, Serve
 from tests.unit.server.net.peers import Rig, hello_of, join_of
 from tests.unit.server.net.turns import Loop
@@ -643,6 +644,26 @@ async def test_only_a_few_replaced_connections_wait_for_a_slow_commit(
     finally:
         stored.set()
     assert (await peers[0].expect(msg.Goodbye)).code == ErrorCode.FENCED
+
+
+async def test_only_a_few_closed_store_clients_wait_for_a_slow_commit(
+    serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_commit, "HANG_S", 600)
+    rig, stored = await serve(stored=Stored(disk, {}, "disk"), tcpstore=True), threading.Event()
+    rig.server.admission.connections_max = 32
+    node = await rig.node("a", 600)
+    port = (await node.join_alone(worker_store="server")).store_port
+    for _ in range(5):
+        await (await rig.connect(HELLO, port)).exchange(ping(0), bytes(4))
+    disk.commit.side_effect = lambda *_: stored.wait(60)
+    try:
+        node.send(msg.Leave(kind="drained"))
+        await until(lambda: not any(run.live for run in rig.server.tables.runs.values()))
+        rig.skip(LINGER_S)
+        await until(lambda: len(rig.server._streams) == 1 + 2)
+    finally:
+        stored.set()
 
 
 @pytest.mark.parametrize("hangs", [False, True])

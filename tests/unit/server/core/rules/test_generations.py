@@ -158,6 +158,15 @@ def test_s2_a_snapshot_of_a_running_job_gives_out_no_fence_twice(lab: Lab) -> No
     assert lab.run().fence == Fence(EPOCH + 5, 2)
 
 
+@pytest.mark.parametrize("epoch", [EPOCH + 2, EPOCH + 5, EPOCH + 6])
+def test_t3_a_worker_cannot_tell_whether_another_run_has_formed(lab: Lab, epoch: int) -> None:
+    (node,) = lab.world("a")
+    lab.restart(fresh_epoch=EPOCH + 5)
+    _, before = node.worker(fence=Fence(epoch, 1))
+    lab.world("b", run="other")
+    assert node.worker(fence=Fence(epoch, 1))[1] == before
+
+
 def test_a_later_epoch_survives_a_restart_with_a_clock_that_was_set_back(lab: Lab) -> None:
     lab.advance(1)
     lab.restart(fresh_epoch=EPOCH + 5)
