@@ -128,6 +128,7 @@ class Probe:
         self._began = time.monotonic()
         self._filter, self._instance = ReportFilter(), engine.instance
         self._over: Latch[bool] = Latch()
+        self._started: WorkersStarted | None = None
         self._starting: set[int] = set()
         """The process ids of the workers that have not connected yet."""
         self._unnamed: bool | None = None
@@ -163,6 +164,7 @@ class Probe:
         probing, known = True, False
         attempt_at_s, pause_s = 0.0, PAUSE_MIN_S
         while not self._over.is_set() and self._after_s() < UP_S:
+            self._follow_server()
             if self._after_s() >= attempt_at_s:
                 known = known or self._found_workers()
                 probing = probing and not self._probed(wake) and self._after_s() < PROBE_S
@@ -191,15 +193,21 @@ class Probe:
         if found.complete:
             self._starting = set(found.ranks)
         if found.ranks:
-            self._submit(
-                WorkersStarted(
-                    fence=self._generation.fence,
-                    ranks=list(found.ranks.values()),
-                    pids=list(found.ranks),
-                    world_size=found.world_size,
-                )
+            self._started = WorkersStarted(
+                fence=self._generation.fence,
+                ranks=list(found.ranks.values()),
+                pids=list(found.ranks),
+                world_size=found.world_size,
             )
+            self._submit(self._started)
         return True
+
+    def _follow_server(self) -> None:
+        """A server does not store these reports, so its successor needs them again."""
+        if self._instance != self._engine.instance:
+            self._filter, self._instance = ReportFilter(), self._engine.instance
+            if self._starting and self._started is not None:
+                self._submit(self._started)
 
     def _watch_workers(self) -> None:
         if self._unnamed:
@@ -220,8 +228,6 @@ class Probe:
             return False
         if self._generation.store_port:
             outcome = Outcome(outcome.error)
-        if self._instance != self._engine.instance:  # A server does not store these reports.
-            self._filter, self._instance = ReportFilter(), self._engine.instance
         reported_before = self._filter.reported
         reported = self._filter.take(self._after_s(), outcome)
         if reported is not None:

@@ -85,6 +85,8 @@ def workers_started(tables: Tables, session: Session, report: WorkersStarted) ->
             f"the nodes of {words.place(session.run_id, generation.fence)} report more than "
             f"{limits.RANKS_MAX} workers",
         )
+    if session.id not in generation.worker_pids and not generation.elastic:
+        generation.starting.add(session.id)  # A restarted server has forgotten that.
     generation.workers_reported += grown
     generation.worker_pids[session.id] = workers
     generation.worker_world = max(generation.worker_world, report.world_size)

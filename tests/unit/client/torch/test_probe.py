@@ -396,3 +396,15 @@ def test_a_server_that_has_restarted_is_told_again(
     server.wait_for(msg.MasterProbe)
     monkeypatch.setattr(Engine, "instance", "next")
     assert server.wait_for(msg.MasterProbe, 2).error == "timed out"
+
+
+@pytest.mark.usefixtures("quick")
+def test_a_server_that_has_restarted_hears_of_workers_that_still_start(
+    server: FakeServer, start: Start, silent: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(workers, "find", lambda _: workers.Workers({1002: 0}, 1, 1))
+    monkeypatch.setattr(workers, "unconnected", lambda pids, _: pids)
+    start(silent)
+    server.wait_for(msg.WorkersStarted)
+    monkeypatch.setattr(Engine, "instance", "next")
+    assert server.wait_for(msg.WorkersStarted, 2).pids == [1002]

@@ -116,6 +116,17 @@ def test_each_stage_of_a_restart_names_the_nodes_that_hold_it_up(lab: Lab) -> No
     assert blamed(lab) == ("Running", [])
 
 
+def test_a_start_that_hangs_is_still_named_after_a_restart_of_the_server(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    fence = a.live_fence()
+    lab.restart()
+    a.resume()
+    b.resume().ask(msg.WorkersStarted(fence=fence, ranks=[b.rank], pids=[1]))
+    assert blamed(lab) == ("WorkersStarting", ["b"])
+    b.ask(msg.WorkersUp(fence=fence))
+    assert blamed(lab) == ("Running", [])
+
+
 @pytest.mark.parametrize(("elastic", "reason"), [(False, "RestartsOften"), (True, "Running")])
 def test_frequent_restarts_are_trouble_but_pauses_are_not(
     lab: Lab, elastic: bool, reason: str
