@@ -92,7 +92,7 @@ class NodeOptions:
     below_min: str = "stop"
     """The other nodes `stop` or `wait` if a reported failure leaves too few of them."""
     lease_s: float = limits.DEFAULT_LEASE_MS / 1000
-    """How long this node may be silent before it counts as lost."""
+    """How long this node may be silent before it counts as lost, at most an hour."""
     reconnect_grace_s: float | None = None
     """How long a node of this run may take to reconnect. By default the server decides."""
     connect_timeout_s: float = 300.0

@@ -45,6 +45,9 @@ WARN_S = 5.0
 """The interval between warnings while the server is unreachable."""
 
 
+STOPPED_S = 60.0
+"""No attempt takes this long. A client that is later than this was stopped, as by a scheduler."""
+
 REDIRECT_S = 1.0
 """At most one redirect per this interval is followed immediately. A standby that has no leader
 holds its clients for longer.
@@ -76,7 +79,7 @@ class Reconnect:
         self._failures = 0
         self._had_contact = False
         self._excused_s = 0.0
-        """The part of this absence that does not count, because no server could lead."""
+        """The part of this absence in which no server could lead, or this process was stopped."""
         self._redirected_at = -REDIRECT_S + now
         self.servers = 1
         """The number of endpoints that the attempts go through."""
@@ -98,11 +101,8 @@ class Reconnect:
 
     @property
     def timeout_s(self) -> float:
-        return (
-            self._reconnect_timeout_s + self._excused_s
-            if self._had_contact
-            else self._connect_timeout_s
-        )
+        limit_s = self._reconnect_timeout_s if self._had_contact else self._connect_timeout_s
+        return limit_s + self._excused_s
 
     @property
     def give_up_at(self) -> float:
@@ -148,6 +148,12 @@ class Reconnect:
             self.remark = goodbye.message
         if goodbye.leaderless and has_session:
             self._excused_s = math.ceil(now - self.away_since)
+
+    def excuse_stop(self, now: float) -> None:
+        """The server may have been back for long while this process could not try."""
+        if (late_s := now - self.warn_at) > STOPPED_S:
+            self._excused_s += math.ceil(late_s + WARN_S)
+            self.warn_at = now + WARN_S
 
     def begin(self, now: float) -> None:
         """Start the clock. A client may be created long before it is used."""

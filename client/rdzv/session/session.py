@@ -27,7 +27,7 @@ from rdzv_proto.auth import PASS_TLS_THROUGH, TLS_ENDS_EARLY
 from rdzv_proto.codec import MalformedError, SupportedVersions
 from rdzv_proto.errors import ErrorCode, Retry, info
 from rdzv_proto.framing import LENGTH_BYTES, FrameTooLargeError
-from rdzv_proto.limits import HEARTBEATS_PER_LEASE
+from rdzv_proto.limits import HEARTBEATS_PER_LEASE, LEASE_S_MAX
 
 UNPROVABLE = (ErrorCode.UNAUTHENTICATED, ErrorCode.UNSUPPORTED)
 """Even the real server cannot prove these refusals, since it shares no token or version with us."""
@@ -95,6 +95,8 @@ class ClientSession:
         self._stands_by: msg.Progress | None = None
         self._stood_by: msg.Progress | None = None
         """The news of the world that runs without this node, now and when the server forgot it."""
+        self._last_world = 0
+        """The size of the last world that ran without this node."""
         self._stall: tuple[float, str] | None = None
         """The time and description of the last stall that delayed heartbeats."""
 
@@ -239,10 +241,13 @@ class ClientSession:
             return
         text = (
             f"this process could not send heartbeats for {silent_s:.1f} s, and its lease is "
-            f"{self.lease_s:g} s: a call held the GIL, or the process was stopped or got no CPU. "
-            f"If such pauses are normal, set lease_s={math.ceil(2 * silent_s)} "
-            f"(with torchrun or rdzv://: keep_alive_interval={math.ceil(2 * silent_s / 3)})"
+            f"{self.lease_s:g} s: a call held the GIL, or the process was stopped or got no CPU"
         )
+        if silent_s < (better_s := min(2 * silent_s, LEASE_S_MAX)):
+            text += (
+                f". If such pauses are normal, set lease_s={math.ceil(better_s)} "
+                f"(with torchrun or rdzv://: keep_alive_interval={math.ceil(better_s / 3)})"
+            )
         self._stall = (now, text)
         self._events.append(msg.Notice(message=text))
 
@@ -256,6 +261,7 @@ class ClientSession:
             self._tick_connected(now)
         elif self.state is SessionState.SUSPENDED:
             plan = self.reconnect
+            plan.excuse_stop(now)
             if now >= plan.give_up_at:
                 self._over(plan.timeout_error(now, self.where, self.last_error))
             elif now >= plan.warn_at:
@@ -446,6 +452,8 @@ class ClientSession:
             round_trip = self.reconnect.round_trip
             if round_trip.measured(now - self._hello_at) or round_trip.slow_s:
                 self._beats.due_at = now
+        if before is None and isinstance(self._hello, msg.HelloNode):
+            self._check_lease(self._hello.lease_ms / 1000)
         self.state = SessionState.CONNECTED
         self.wire.welcomed()
         away_s = 0.0 if before is None else now - self.reconnect.away_since
@@ -460,6 +468,11 @@ class ClientSession:
                 self._send(request_id, self._with_standing(message))
         self._send_queued()
 
+    def _check_lease(self, asked_s: float) -> None:
+        if asked_s > max(self.lease_s, LEASE_S_MAX):
+            text = f"the server limits this node's lease to {self.lease_s:g} s, not {asked_s:g} s"
+            self._events.append(msg.Notice(message=text))
+
     def _with_standing(self, message: msg.AnyRequest) -> msg.AnyRequest:
         """A server on an old backup may take this standby for a participant."""
         if isinstance(message, msg.Join) and self._stands_by and not self._stood_by:
@@ -468,7 +481,7 @@ class ClientSession:
 
     def _note_standing(self, news: msg.Progress) -> None:
         if news.standby:  # The server knows the job again.
-            self._stood_by = None
+            self._stood_by, self._last_world = None, news.joined
         elif self._stands_by and not self._stood_by:  # Its job restarts, and may yet be closed.
             self._stood_by = replace(self._stands_by, joined=0)
         self._stands_by = news if news.standby else None
@@ -503,6 +516,8 @@ class ClientSession:
             why = replace(why, message=f"{why.message}; {stall[1]}")
         # A server on an old backup keeps its epoch, but it may not know the job either.
         self._stood_by = self._stands_by or self._stood_by
+        if self._stood_by is not None:  # All nodes may have been stopped, and expired one by one.
+            self._stood_by = replace(self._stood_by, joined=self._last_world)
         goes_on = why.code == ErrorCode.SESSION_LOST and self._in_flight.none_sent
         goes_on &= isinstance(self._hello, msg.HelloNode) and self.cache.view.fence is None
         if why.code == ErrorCode.UNKNOWN_EPOCH:

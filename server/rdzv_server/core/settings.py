@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from rdzv_proto import limits
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -49,8 +51,7 @@ class Settings:
     """
     lease_s_min: float = 0.2
     """With a lease shorter than two ticks, an ordinary hiccup would restart the job."""
-    lease_s_max: float = 3600.0
-    """A silent node blocks its job for at most an hour."""
+    lease_s_max: float = limits.LEASE_S_MAX
 
     def __post_init__(self) -> None:
         for name in (

@@ -8,6 +8,7 @@ listening socket only while it could take a connection.
 import asyncio
 import contextlib
 import errno
+import math
 import resource
 import select
 import socket
@@ -48,6 +49,9 @@ RETRY_S = 0.1
 
 BEHIND_S = 2 * RETRY_S
 """The listen backlog counts as empty after this long without a sign of waiting connections."""
+
+TURNED_AWAY_S = 3.0
+"""A client that was turned away counts as waiting for this long. It pauses for up to 2 s."""
 
 FLOOD_RETRY_S = 0.005
 """This replaces `RETRY_S` during a flood, when openings can be evicted much sooner."""
@@ -240,6 +244,7 @@ class Acceptor:
         self._pace = pace or Pace(loop.call_soon, loop.call_later, lambda now: None, lambda: None)
         self._watching = False
         self._had_turn = False
+        self._turned_away_until = -math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._waiting_for_room = False
         self._arriving: dict[Abortable, asyncio.Task[None]] = {}
@@ -318,13 +323,17 @@ class Acceptor:
             self._fall_behind()
 
     def _check_behind(self) -> None:
-        if self._watching and not self._verifiers.stuck:
+        if self._watching and not self._others_wait():
             self._catch_up()  # the loop has seen no connection all this time
         else:
             self._fall_behind()
 
+    def _others_wait(self) -> bool:
+        """Return True if clients are held up somewhere else than in the listen backlog."""
+        return bool(self._verifiers.stuck) or self._loop.time() < self._turned_away_until
+
     def _catch_up(self) -> None:
-        if self._behind is not None and not self._verifiers.stuck:
+        if self._behind is not None and not self._others_wait():
             self._behind.cancel()
             self._behind = None
             self._on_behind(False)
@@ -532,12 +541,14 @@ class Acceptor:
             if not self._accept(self._turn_away):
                 break
         if refused := self._admission.turned_away - before:
+            self._fall_behind()
             self._report_full(refused)
         if self._watching:
             self._pause(TURN_AWAY_PAUSE_S)
 
     def _turn_away(self, sock: socket.socket, _address: object) -> None:
         self._admission.turned_away += 1
+        self._turned_away_until = self._loop.time() + TURNED_AWAY_S
         with sock, contextlib.suppress(OSError):
             sock.setblocking(False)
             if self._busy and self._tls is None:

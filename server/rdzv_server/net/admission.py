@@ -247,6 +247,9 @@ class Admission:
 
     def evict(self, now: float, among: Container[object] | None = None) -> bool:
         """Abort the `victim`, if there is one. Its descriptor counts until `closed` is called."""
+        if self.full and 4 * max(self._by_ticket.values(), default=0) > 3 * len(self._openings):
+            for entry, opening in self._openings.items():  # It got its share when there was room.
+                self.advanced(entry, opening.stage, opening.ticket)
         chosen = self.victim(now, among)
         if chosen is None:
             return self.full and self._evict_aside(now)

@@ -5,8 +5,6 @@ would hang if ranks disagreed, an id were reused or a root were unreachable, so 
 refused here.
 """
 
-import ipaddress
-
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
@@ -219,12 +217,7 @@ def _fail_by_rank(
 
 def _host_of(session: Session) -> str:
     """Return the address of a process, or an empty string if it is on the server's host."""
-    peer = session.peer_host
-    try:
-        local = ipaddress.ip_address(peer.partition("%")[0]).is_loopback
-    except ValueError:
-        local = False
-    return "" if local or peer == session.local_host else peer
+    return "" if session.is_local else session.peer_host
 
 
 def _check_agreement(attempt: Attempt, shape: Shape, ask: msg.NcclGet, who: str) -> None:

@@ -110,7 +110,8 @@ def check(tables: Tables, *, before_expiry: bool = False) -> list[Session]:
 
 def spare(tables: Tables, session: Session) -> None:
     """Keep a disconnected session until the server hears somebody again."""
-    session.recover_until, session.expiring_since = tables.t + CUT_OFF_S_MAX, None
+    session.recover_until = max(tables.t + CUT_OFF_S_MAX, session.heard_at + session.lease_s)
+    session.expiring_since = None
     session.cut_off = session.was_cut_off = True
     leases.arm(tables, session)
 
@@ -276,7 +277,7 @@ def _is_witness(tables: Tables, session: Session) -> bool:
     state = tables.silence
     missing = state.since is not None or (bool(tables.settings.leader) and not state.reached)
     new = session.seen_since_start and tables.t < session.opened_at + VISIT_S
-    may_be_node = session.peer_host != session.local_host or tables.t < session.joining_until
+    may_be_node = not session.is_local or tables.t < session.joining_until
     return may_be_node and not (missing and new)
 
 

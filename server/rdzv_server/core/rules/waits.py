@@ -4,9 +4,11 @@ A parked request is an entry in a table and an id in `Session.parked`. It ends w
 met, its deadline passes, its generation ends or its session ends.
 """
 
+from msgspec.structs import replace
+
 from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import AnyRequest, Error, Fence
+from rdzv_proto.messages import AnyRequest, Error, Fence, Join
 from rdzv_server.core.events import Send
 from rdzv_server.core.state.keys import Waiter
 from rdzv_server.core.state.records import OF_GENERATION
@@ -61,7 +63,7 @@ def park(session: Session, request_id: int, kind: type[AnyRequest]) -> None:
 def check_retry(
     tables: Tables, conn: int, session: Session, request_id: int, message: AnyRequest
 ) -> None:
-    """Ignore the retry of a parked request, and refuse a different request that reuses its id.
+    """Keep a parked request when it is retried, and refuse a different request that reuses its id.
 
     The refusal bypasses `Tables.answer`, which would unpark the original request.
     """
@@ -69,6 +71,10 @@ def check_retry(
     if type(message) is not kind:
         text = f"request id {request_id} belongs to a {kind.op} that is still waiting"
         tables.effects.append(Send(conn, request_id, Refused(ErrorCode.MALFORMED, text).reply()))
+    elif isinstance(message, Join) and (member := session.member) and member.join is not None:
+        member.join.address = message.address  # The node may have reconnected from another one.
+        if member.deferred is not None:
+            member.deferred = replace(member.deferred, address=message.address)
 
 
 def fail_for_generation(tables: Tables, run: Run, generation: Generation) -> None:

@@ -137,6 +137,11 @@ class Session:
         return self.dropped_at is not None
 
     @property
+    def is_local(self) -> bool:
+        """True on the server's own host. Debian's 127.0.1.1 is reached from 127.0.0.1."""
+        return self.peer_host == self.local_host or self.peer_host.startswith("127.")
+
+    @property
     def seen_since_start(self) -> bool:
         """False for a restored session whose process may have left while the server was down."""
         return self.protocol != 0

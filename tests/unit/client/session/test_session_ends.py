@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from rdzv.session.events import Answered, ServerUnreachable, SessionState, StateChanged
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ERRORS, ErrorCode, Retry, info
-from tests.unit.client.driver import FENCE, JOIN, WORKER, Driver, changes, joined, only
+from tests.unit.client.driver import FENCE, HELLO, JOIN, WORKER, Driver, changes, joined, only
 
 GET = msg.KvGet(fence=FENCE, key="k", timeout_ms=1000)
 GONE = [
@@ -46,7 +46,8 @@ def test_a_standby_remembers_its_job_while_that_restarts(online: Driver) -> None
     online.receive(0, news)
     online.drop()
     online.receive(online.connect()[0][0], error(ErrorCode.SESSION_LOST))
-    assert online.greet(online.sent()[0][0]) == [(join_id, replace(JOIN, stood_by_for=fence))]
+    sent = online.greet(online.sent()[0][0])
+    assert sent == [(join_id, replace(JOIN, stood_by=3, stood_by_for=fence))]
 
 
 def test_a_standby_tells_a_second_empty_server_what_it_told_the_first(online: Driver) -> None:
@@ -469,6 +470,33 @@ def test_after_a_contact_it_gives_up_after_reconnect_timeout(member: Driver) -> 
     view = member.session.cache.view
     assert view.ended is not None
     assert view.ended.kind == "disconnected"
+
+
+def test_the_time_for_which_the_process_was_stopped_does_not_count(member: Driver) -> None:
+    member.drop("reset by peer")
+    member.advance(1000)
+    member.advance(29)
+    assert member.session.state is SessionState.SUSPENDED
+    member.advance(1)
+    assert "for 1030.0 s" in member.failure().message
+
+
+@pytest.mark.parametrize(("silent_s", "advice"), [(20, "=40 "), (3000, "=3600 "), (4000, "")])
+def test_the_advice_after_a_pause_stays_within_the_longest_lease(
+    member: Driver, silent_s: float, advice: str
+) -> None:
+    member.session.ran_late(member.now, silent_s, silent_s)
+    (notice,) = member.events()
+    assert isinstance(notice, msg.Notice)
+    assert (f"set lease_s{advice}" in notice.message) == bool(advice)
+
+
+@pytest.mark.parametrize("hours", [1, 8])
+def test_a_lease_that_the_server_has_cut_gets_a_warning(hours: int) -> None:
+    driver = Driver(replace(HELLO, lease_ms=hours * 3_600_000))
+    driver.greet(driver.connect()[0][0], lease_ms=3_600_000)
+    notices = [one.message for one in driver.events() if isinstance(one, msg.Notice)]
+    assert notices == ["the server limits this node's lease to 3600 s, not 28800 s"] * (hours > 1)
 
 
 def test_it_gives_up_also_while_an_attempt_hangs() -> None:

@@ -302,6 +302,20 @@ async def test_t12_above_the_limit_new_clients_get_a_reason_and_members_stay(
     await port.member()
 
 
+async def test_a_client_that_was_turned_away_counts_as_waiting_until_its_next_try(
+    listen: Listen, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv_server.net.accept.TURNED_AWAY_S", 600)
+    port = listen(Admission(1, 1))
+    await port.member()
+    assert await (await port.connect(b"hello")).rest() == BUSY
+    await until(lambda: port.acceptor._watching)
+    port.acceptor._catch_up()
+    assert port.behind == [True]
+    port.acceptor._turned_away_until = 0.0
+    await until(lambda: port.behind == [True, False])
+
+
 async def test_a_flood_above_the_limit_is_refused_in_batches(
     listen: Listen, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -371,6 +371,17 @@ def test_t11_a_flood_with_one_ticket_leaves_half_of_the_places_to_others(
     assert not admission._by_ticket
 
 
+def test_t11_a_ticket_loses_its_share_when_the_server_fills_up_later() -> None:
+    admission = Admission(100)
+    entries = filled(admission, 8)
+    for entry in entries:
+        admission.advanced(entry, Stage.CREDIBLE, "ticket")
+    for number in range(92):
+        admission.hold(number)
+    assert admission.evict(0.1)
+    assert cut(entries) == [0]
+
+
 @pytest.mark.parametrize("stage", list(Stage))
 def test_a_full_server_closes_idle_openings_before_it_turns_a_client_away(stage: Stage) -> None:
     admission = Admission(100)

@@ -248,6 +248,11 @@ class StepGate:
                 "`finally` block. If they are meant to stay, call train() there"
             )
             steps = None
+        elif steps and self._is_swapped():
+            log.warning(
+                "rdzv: the weights have changed since the last step, and training goes on with "
+                "them. If they were only swapped in, swap them back in a `finally` block"
+            )
         if self._is_torn:
             steps = None
         self._parts.forget_iteration()

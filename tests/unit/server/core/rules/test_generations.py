@@ -4,7 +4,7 @@ import pytest
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.limits import REJOIN_S
-from rdzv_proto.messages import Address, Error, Fence, KvGet, Welcome
+from rdzv_proto.messages import Address, Error, Fence, Join, KvGet, Welcome
 from tests.lab import EPOCH, Lab, beat_all, policy, some
 
 
@@ -79,6 +79,13 @@ def test_the_master_is_an_address_of_rank_0(
     expected = Address(host=master, port=8, explicit=explicit)
     assert a.assignment.master == b.assignment.master == expected
     assert reason in a.assignment.master_reason
+
+
+def test_a_waiting_node_offers_the_address_from_which_it_has_reconnected(lab: Lab) -> None:
+    a = lab.node("a", rules=policy(2)).join(address=Address(host="10.0.0.11", port=8))
+    moved = Address(host="10.0.0.77", port=8)
+    a.resume().ask(Join(policy=a.rules, address=moved), a.join_id)
+    assert lab.node("b", rules=policy(2)).join().assignment.master == moved
 
 
 def test_the_master_is_empty_if_rank_0_sends_no_address(lab: Lab) -> None:

@@ -211,10 +211,28 @@ def test_l2_the_silence_of_one_run_does_not_keep_the_dead_node_of_another(lab: L
     assert not [one for one in lab.reported("connection_lost") if one.node == "a"]
 
 
-def test_l7_a_key_client_on_the_servers_host_proves_nothing(lab: Lab, nodes: list[Node]) -> None:
+@pytest.mark.parametrize("peer", ["10.0.0.1", "127.0.0.1"])
+def test_l7_a_key_client_on_the_servers_host_proves_nothing(
+    lab: Lab, nodes: list[Node], peer: str
+) -> None:
     lab.advance(10)
-    beat_all(lab, [lab.node("tool", run="other", peer="10.0.0.1")], 20)
+    beat_all(lab, [lab.node("tool", run="other", peer=peer)], 20)
     assert not lab.reported("node_lost")
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_l2_the_wait_for_the_network_never_shortens_a_lease(restarts: bool) -> None:
+    lab = Lab(Settings(leader="10.0.0.1:29500"), durable=True)
+    for n in range(2):
+        lab.node(f"n{n}", peer=f"10.0.1.{n}", rules=policy(2), lease_s=900).join()
+    if restarts:
+        lab.restart()
+    for _ in range(179):
+        lab.advance(5)
+    assert lab.reported("all_nodes_silent")
+    assert not lab.reported("node_lost")
+    lab.advance(10)
+    assert lab.reported("node_lost")
 
 
 def _new_leader() -> tuple[Lab, list[Node]]:

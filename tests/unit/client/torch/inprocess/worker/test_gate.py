@@ -402,6 +402,17 @@ def test_weights_that_the_script_corrects_are_not_taken_for_a_swap(
     assert one.gate.roll_back() is not None
 
 
+@pytest.mark.parametrize("swaps", [False, True])
+def test_other_weights_outside_an_evaluation_are_kept_with_a_warning(
+    one: Guarded, swaps: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    train(one, "01")
+    for weight in one.model.parameters() if swaps else ():
+        weight.data.add_(1)
+    assert one.gate.roll_back() is not None
+    assert ("have changed since the last step" in caplog.text) == swaps
+
+
 def test_a_step_that_raised_does_not_hide_the_later_ones(one: Guarded) -> None:
     with (
         one.optimizers[0].register_step_pre_hook(lambda *_: 1 / 0),
