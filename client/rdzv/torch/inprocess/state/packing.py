@@ -4,6 +4,7 @@ It does not use pickle, so a peer's data can never run code.
 """
 
 import hashlib
+import re
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
@@ -27,13 +28,15 @@ CACHED_BYTES = 1024 * 1024
 INT_BITS_MAX = 63
 """MessagePack has no larger integers."""
 
-_PLAIN = {type(None), bool, float, str, bytes}
+_PLAIN = {type(None), bool, float, bytes}
+_SURROGATE = re.compile("[\ud800-\udfff]")
 _COLLECTIONS = {kind.__name__: kind for kind in (torch.Size, list, tuple, set, frozenset)}
 _MAPPINGS = {kind.__name__: kind for kind in (Counter, OrderedDict, dict)}
 _FACTORIES = {str(kind): kind for kind in (int, float, list, set, dict, deque, Counter)}
 _DTYPES = {str(one): one for one in vars(torch).values() if isinstance(one, torch.dtype)}
 _FROM_TEXT: dict[str, Callable[[str], object]] = {
     "int": int,
+    "str": str,
     "path": Path,
     "version": TorchVersion,
     "dtype": _DTYPES.__getitem__,
@@ -72,7 +75,8 @@ def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
         kind = type(item)  # A history may have a million plain values, and none needs its name.
         if kind in _PLAIN or (kind is int and item.bit_length() <= INT_BITS_MAX):
             return item
-        return _encode(item, tensors, f"{where}[{key!r}]")
+        is_plain_text = kind is str and item.isascii()
+        return item if is_plain_text else _encode(item, tensors, f"{where}[{key!r}]")
 
     if isinstance(value, torch.Tensor) and (value.is_quantized or value.is_nested):
         raise TypeError(
@@ -130,16 +134,27 @@ def _encode_tensor(value: Any, tensors: list[torch.Tensor]) -> object:
     return ["strided", node, list(value.shape), value.stride()] if is_dense else node
 
 
+def _encode_text(text: str) -> str | bytes:
+    """Python keeps a file name that is not UTF-8 with surrogates, which MessagePack refuses."""
+    return text.encode(errors="surrogatepass") if _SURROGATE.search(text) else text
+
+
+def _decode_text(text: str | bytes) -> str:
+    return text if isinstance(text, str) else text.decode(errors="surrogatepass")
+
+
 def _encode_leaf(value: Any, where: str) -> object:
     kind = type(value)
     if kind is int and value.bit_length() > INT_BITS_MAX:
         return ["int", str(value)]
     if kind is int or kind in _PLAIN:
         return value
+    if kind is str:
+        return ["str", _encode_text(value)] if _SURROGATE.search(value) else value
     if kind is TorchVersion:
         return ["version", str(value)]
     if isinstance(value, Path | torch.dtype):
-        return ["path" if isinstance(value, Path) else "dtype", str(value)]
+        return ["path" if isinstance(value, Path) else "dtype", _encode_text(str(value))]
     if kind.__module__ == "numpy" and hasattr(value, "dtype") and value.dtype.kind in "biufcSU":
         return ["numpy", value.tobytes(), value.dtype.str, value.shape, is_array(value)]
     raise TypeError(
@@ -170,8 +185,8 @@ def unpack(packed: Packed, examples: Mapping[str, Any], *, to_gpu: bool) -> Any:
 
                 array = numpy.frombuffer(data, dtype).reshape(shape).copy()
                 return array if was_array else array[()]
-            case [name, str() as text]:
-                return _FROM_TEXT[name](text)
+            case [name, str() | bytes() as text]:
+                return _FROM_TEXT[name](_decode_text(text))
             case [name, items]:
                 return _COLLECTIONS[name]([decode(item) for item in items])
             case [name, items, metadata]:

@@ -196,10 +196,7 @@ class StepGate:
         if self._link.stay.over:
             self._set_flag(True)
         for optimizer in parts.optimizers:
-            self._hooks.enter_context(optimizer.register_step_pre_hook(self._call_closure))
-            self._hooks.enter_context(optimizer.register_step_pre_hook(self._before))
-            hook = self._hooks.enter_context(optimizer.register_step_post_hook(self._after))
-            optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
+            self._hook_into(optimizer)
         known, self._wrappers = self._wrappers, []
         self._watch_wrappers([*parts.given, *known])
         for gone in self._habits.keys() - map(id, self._wrappers):
@@ -215,6 +212,12 @@ class StepGate:
                 if "update" not in vars(scaler):
                     vars(scaler)["update"] = self._checked(scaler.update)
                     self._hooks.callback(vars(scaler).pop, "update", None)
+
+    def _hook_into(self, optimizer: torch.optim.Optimizer) -> None:
+        self._hooks.enter_context(optimizer.register_step_pre_hook(self._call_closure))
+        self._hooks.enter_context(optimizer.register_step_pre_hook(self._before))
+        hook = self._hooks.enter_context(optimizer.register_step_post_hook(self._after))
+        optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
 
     def note_error(self, error: BaseException | None) -> bool:
         """Look at the error that has ended the script's block. Return True if it tore a weight."""
@@ -331,7 +334,10 @@ class StepGate:
             self._strays.note_step(optimizer, self._link.stay.number)
             if not self._link.counts_steps:  # Only a step shows that the body has loaded its state.
                 run_deferred_handlers()
-        elif not (self._depth or optimizer in parts.optimizers or name in self._reported):
+        elif optimizer in parts.optimizers:
+            if self._before not in optimizer._optimizer_step_pre_hooks.values():
+                self._hook_into(optimizer)  # The script has reset it with `__init__`.
+        elif not (self._depth or name in self._reported):
             trained = {one for group in optimizer.param_groups for one in group["params"]}
             inner = getattr(optimizer, "optimizer", None)
             if inner not in parts.optimizers and not trained.isdisjoint(parts.parameters):

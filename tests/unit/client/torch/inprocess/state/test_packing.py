@@ -57,6 +57,7 @@ def over_the_wire(packed: packing.Packed, monkeypatch: pytest.MonkeyPatch) -> pa
             -(2**99),
         ],
         random.Random(1).getstate(),
+        {"caf\udce9.jpg": ["café", "\ud800", Path("caf\udce9")]},
         numpy.random.default_rng(1).bit_generator.state,
         [numpy.float32(0.1), numpy.arange(6).reshape(2, 3).T],
         [torch.tensor(2.5), torch.empty(0, 3), torch.tensor([True]), torch.eye(3)[:1, 1]],

@@ -413,6 +413,18 @@ def test_other_weights_outside_an_evaluation_are_kept_with_a_warning(
     assert ("have changed since the last step" in caplog.text) == swaps
 
 
+def test_s38_an_optimizer_that_is_reset_with_its_constructor_stays_guarded(one: Guarded) -> None:
+    for optimizer, layer in zip(one.optimizers, one.model, strict=True):
+        torch.optim.AdamW.__init__(optimizer, layer.parameters(), fused=optimizer.defaults["fused"])
+    one.step()
+    before = one.state()
+    one.shut()
+    with pytest.raises(WorldEnded):
+        one.step()
+    assert one.gate.roll_back() == 4
+    assert one.state() == before
+
+
 def test_a_step_that_raised_does_not_hide_the_later_ones(one: Guarded) -> None:
     with (
         one.optimizers[0].register_step_pre_hook(lambda *_: 1 / 0),
