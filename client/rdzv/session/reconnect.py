@@ -44,9 +44,10 @@ def delay_s(attempt: int, rng: random.Random, cap_s: float = CAP_S) -> float:
 WARN_S = 5.0
 """The interval between warnings while the server is unreachable."""
 
-
 STOPPED_S = 60.0
-"""No attempt takes this long. A client that is later than this was stopped, as by a scheduler."""
+"""A client that is later than this was stopped, as by a scheduler. An attempt takes so long only
+before the first contact, when it waits for the name server.
+"""
 
 REDIRECT_S = 1.0
 """At most one redirect per this interval is followed immediately. A standby that has no leader
@@ -101,8 +102,9 @@ class Reconnect:
 
     @property
     def timeout_s(self) -> float:
-        limit_s = self._reconnect_timeout_s if self._had_contact else self._connect_timeout_s
-        return limit_s + self._excused_s
+        if self._had_contact:
+            return self._reconnect_timeout_s + self._excused_s
+        return self._connect_timeout_s
 
     @property
     def give_up_at(self) -> float:
@@ -151,9 +153,9 @@ class Reconnect:
 
     def excuse_stop(self, now: float) -> None:
         """The server may have been back for long while this process could not try."""
-        if (late_s := now - self.warn_at) > STOPPED_S:
+        if self._had_contact and (late_s := now - self.warn_at) > STOPPED_S:
             self._excused_s += math.ceil(late_s + WARN_S)
-            self.warn_at = now + WARN_S
+            self.warn_at = now
 
     def begin(self, now: float) -> None:
         """Start the clock. A client may be created long before it is used."""

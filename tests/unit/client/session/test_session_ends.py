@@ -475,10 +475,20 @@ def test_after_a_contact_it_gives_up_after_reconnect_timeout(member: Driver) -> 
 def test_the_time_for_which_the_process_was_stopped_does_not_count(member: Driver) -> None:
     member.drop("reset by peer")
     member.advance(1000)
+    assert any(isinstance(one, ServerUnreachable) for one in member.events())
     member.advance(29)
     assert member.session.state is SessionState.SUSPENDED
     member.advance(1)
     assert "for 1030.0 s" in member.failure().message
+
+
+def test_failing_lookups_before_the_first_contact_are_no_stop() -> None:
+    driver = Driver(connect_timeout_s=300)
+    for _ in range(3):
+        driver.advance(80)
+        assert any(isinstance(one, ServerUnreachable) for one in driver.events())
+    driver.advance(80)
+    assert "for 320.0 s (limit 300 s)" in driver.failure().message
 
 
 @pytest.mark.parametrize(("silent_s", "advice"), [(20, "=40 "), (3000, "=3600 "), (4000, "")])
