@@ -273,10 +273,17 @@ class Admission:
                 chosen = entry
             if greedy or not self._greedy:
                 break
-        # A full server would turn a client away instead, so there a few idle ones are a flood.
         if chosen is None and among is None and (self.flooded(now) or self.full):
-            return self._victim_of_flood(now)
+            chosen = self._victim_of_flood(now)
+            if chosen is None and self.full:  # It would turn a client away instead.
+                return self._oldest_idle(now)
         return chosen
+
+    def _oldest_idle(self, now: float) -> object | None:
+        for entry, opening in self._openings.items():
+            if now - opening.since > FLOOD_EVICT_AFTER_S.get(opening.stage, math.inf):
+                return entry
+        return None
 
     def _victim_of_flood(self, now: float) -> object | None:
         stage = max(FLOOD_EVICT_AFTER_S, key=self._by_stage.__getitem__)

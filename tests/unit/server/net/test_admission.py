@@ -5,6 +5,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rdzv_server.net.admission import (
     ASIDE_MAX,
@@ -351,10 +353,11 @@ def test_handshakes_that_finish_late_and_never_prove_a_token_are_set_aside_too()
     assert (admission.set_aside(0), admission.set_aside(LATE)) == ([], slow)
 
 
-@pytest.mark.parametrize(("openings_max", "in_use"), [(8, 0), (256, 992)])
+@pytest.mark.parametrize(("openings_max", "in_use", "kept"), [(8, 0, 4 + 1), (256, 992, 3)])
 def test_t11_a_flood_with_one_ticket_leaves_half_of_the_places_to_others(
-    openings_max: int, in_use: int
+    openings_max: int, in_use: int, kept: int
 ) -> None:
+    """The last idle one is too few to count as a flood. Only a full server evicts it too."""
     admission = Admission(1000, openings_max=openings_max)
     for _ in range(in_use):
         admission.hold(object())
@@ -365,10 +368,28 @@ def test_t11_a_flood_with_one_ticket_leaves_half_of_the_places_to_others(
         admission.pressed(tenth / 10)
     while admission.evict(1.2):
         pass
-    assert admission.openings == 4 + 1 + 1, "the last one is too few to count as the flood"
+    assert admission.openings == kept + 1
+    assert 7 in admission._openings
     for number in range(8):
         admission.closed(number)
     assert not admission._by_ticket
+
+
+@given(
+    st.lists(st.sampled_from([Stage.SILENT, Stage.SPOKE, Stage.CREDIBLE]), min_size=2, max_size=24),
+    st.booleans(),
+)
+def test_t11_no_mix_of_one_tickets_openings_keeps_the_server_full(
+    stages: list[Stage], early: bool
+) -> None:
+    admission = Admission(100)
+    entries = filled(admission, len(stages))
+    for advances in (early, not early):
+        for entry, stage in zip(entries, stages, strict=True) if advances else ():
+            admission.advanced(entry, stage, "ticket")
+        for number in range(100 - len(stages)):
+            admission.hold(number)
+    assert admission.evict(0.1)
 
 
 def test_t11_a_ticket_loses_its_share_when_the_server_fills_up_later() -> None:
