@@ -64,6 +64,11 @@ def layout_of(tensor: Any) -> str:
     return f"{tensor.device_mesh.mesh_dim_names} {tensor.placements}"
 
 
+def in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a view that is contiguous if the tensor has neither gaps nor overlaps."""
+    return tensor.detach().permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
+
+
 def pack(value: object, where: str) -> Packed:
     """Pack a value, or raise a TypeError that names the part which cannot be sent."""
     tensors: list[torch.Tensor] = []
@@ -127,7 +132,7 @@ def _encode_tensor(value: Any, tensors: list[torch.Tensor]) -> object:
         return ["sparse", *parts, list(value.shape), value.is_coalesced()]
     # A fused optimizer walks through a weight and its moments in the order of their memory. So a
     # format such as channels_last is part of the state.
-    in_order = value.permute(sorted(range(value.dim()), key=value.stride, reverse=True))
+    in_order = in_memory_order(value)
     is_dense = value.dim() > 1 and value.numel() and in_order.is_contiguous()
     tensors.append(in_order if is_dense else value)
     node = ["tensor", len(tensors) - 1, value.is_cuda]

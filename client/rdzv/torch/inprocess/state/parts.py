@@ -17,6 +17,7 @@ from rdzv.torch.inprocess.patches.defaults import unbind_default_groups
 from rdzv.torch.inprocess.state.dicts import Dicts, targets
 from rdzv.torch.inprocess.state.freezing import Freezing
 from rdzv.torch.inprocess.state.gradients import Gradients
+from rdzv.torch.inprocess.state.layouts import Order, adopt_layouts, layouts
 from rdzv.torch.inprocess.state.packing import Packed, is_equal, is_sharded, layout_of, pack, unpack
 from rdzv.torch.inprocess.state.state_dicts import (
     keeping_groups,
@@ -119,6 +120,7 @@ class Parts:
         self._dicts, self._settings = Dicts(dicts), _Settings(self.param_groups)
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
         _reshard(inner)
+        self._order = Order(inner)
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
         self.freezing = Freezing(self.parameters, self.optimizers)
@@ -238,12 +240,14 @@ class Parts:
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big")
 
     def capture(self) -> Capture:
+        self._order.restore()
         weights = [read_state(one) for one in (*self.modules, *self.optimizers, *self._outer)]
         loose = self._loose()
         trains = [one.requires_grad for one in (*self.parameters, *loose)]
         modes = [one.training for one in self.all_modules]
         brief, reduced = sorted(self.freezing.brief), sorted(self.freezing.reduced)
-        weights.append(pack((loose, trains, brief, reduced, modes, self._places()), "parameters"))
+        details = loose, trains, brief, reduced, modes, self._places(), layouts(self.weights())
+        weights.append(pack(details, "parameters"))
         rest = [self._settings.capture(), self._dicts.capture(self._others)]
         rest.append(pack(self.gradients.present(), "gradients"))
         rest += map(read_state, self.objects)
@@ -273,10 +277,11 @@ class Parts:
 
     def load_weights(self, values: list[Packed]) -> None:
         *states, parameters = values
-        loose, trains, brief, reduced, modes, places = unpack(
+        loose, trains, brief, reduced, modes, places, wanted = unpack(
             parameters, self.examples, to_gpu=False
         )
         self._adopt_order(places)
+        adopt_layouts(self.weights(), wanted)
         set_modes(self.all_modules, modes)  # This may change weights, so it comes first.
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()

@@ -32,7 +32,7 @@ TORN = -2
 UNSENDABLE = -3
 """The checkpoint has brought something that cannot be sent."""
 
-EXCHANGE_FORMAT = 7
+EXCHANGE_FORMAT = 8
 """Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
 that disagree on those abort each other. Only the first one, which compares this, never changes.
 """

@@ -60,6 +60,10 @@ FORMATS[6] = FORMATS[5] | {
     "at the start": "gather 2, gather 6, send [5, 0, 0], send [0, 0, 0, 0], gather 3"
 }
 FORMATS[7] = FORMATS[6] | {"sent as text": ["dtype", "int", "path", "version"]}
+FORMATS[8] = FORMATS[7] | {
+    "sent as text": ["dtype", "int", "path", "str", "version"],
+    "parameters": (*FORMATS[7]["parameters"], [("torch.float32", [2], [1])] * 2),
+}
 
 
 class Survivor(Courier):

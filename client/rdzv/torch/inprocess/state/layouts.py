@@ -1,0 +1,63 @@
+"""Keeps the order and the memory layout of a model's tensors equal on all ranks.
+
+A state dict goes by name and by value, but DDP adds up flat buckets. If two ranks filled those
+differently, it would add the gradients of different weights, and nothing would fail.
+"""
+
+from typing import Any
+
+import torch
+
+from rdzv.torch.inprocess.state.packing import in_memory_order
+from rdzv.torch.inprocess.state.state_dicts import pairs
+
+Layout = tuple[str, list[int], list[int]]
+"""A weight's type, shape and strides."""
+
+
+class Order:
+    """The order in which modules have registered their own tensors. A newcomer has this one.
+
+    `prune.remove` and `remove_parametrizations` register a weight again, behind the bias.
+    """
+
+    def __init__(self, modules: list[torch.nn.Module]) -> None:
+        self._modules = modules
+        self._names = [list(table) for table in self._tables()]
+
+    def _tables(self) -> list[dict[str, Any]]:
+        tables = (table for one in self._modules for table in (one._parameters, one._buffers))
+        return [table if isinstance(table, dict) else {} for table in tables]  # Not TorchScript's.
+
+    def restore(self) -> None:
+        for table, names in pairs(self._tables(), self._names):
+            if list(table) != names and table.keys() == set(names):
+                table.update({name: table.pop(name) for name in names})
+
+
+def layouts(weights: list[torch.Tensor]) -> list[Layout | None]:
+    return [_layout(one) for one in weights]
+
+
+def _layout(weight: torch.Tensor) -> Layout | None:
+    is_plain = type(weight) in (torch.Tensor, torch.nn.Parameter) and not weight.is_nested
+    if is_plain and weight.layout is torch.strided and in_memory_order(weight).is_contiguous():
+        return str(weight.dtype), list(weight.shape), list(weight.stride())
+    return None
+
+
+def adopt_layouts(weights: list[torch.Tensor], wanted: list[Layout | None]) -> None:
+    """Take over the sender's strides, as after `weight.data = qr(weight).Q`. Refuse its types."""
+    for weight, theirs in pairs(weights, wanted):
+        own = _layout(weight)
+        if own is None or theirs is None or own == theirs:
+            continue
+        dtype, shape, strides = theirs
+        if own[0] != dtype:
+            raise ValueError(
+                f"this rank has a weight in {own[0]} where the rank with the state has {dtype}. "
+                "Give all nodes the same script and arguments, and convert the model before you "
+                "pass it to rdzv"
+            )
+        if own[1] == shape:  # Otherwise `load_state_dict` names the weight.
+            weight.data = weight.new_empty_strided(shape, strides).copy_(weight.detach())

@@ -1,0 +1,73 @@
+"""After a handover, DDP must fill its buckets in the same way on both ranks."""
+
+from collections.abc import Callable
+
+import pytest
+import torch
+import torch._dynamo  # The first optimizer would import it, which sets a variable.
+from torch import nn
+from torch.nn.utils import parametrizations, parametrize, prune
+
+from rdzv.torch.inprocess.state.packing import is_equal
+from rdzv.torch.inprocess.state.parts import Parts
+from tests.unit.client.torch.inprocess.state.test_packing import over_the_wire
+
+pytestmark = pytest.mark.torch
+
+
+def pruned(model: nn.Sequential) -> None:
+    prune.remove(prune.l1_unstructured(model[0], "weight", 0.5), "weight")
+
+
+def normalized(model: nn.Sequential) -> None:
+    parametrize.remove_parametrizations(parametrizations.spectral_norm(model[0]), "weight")
+
+
+def with_a_new_mean(model: nn.Sequential) -> None:
+    del model[1].running_mean
+    model[1].register_buffer("running_mean", torch.full([4], 7.0))
+
+
+def transposed(model: nn.Sequential) -> None:
+    weight = next(model.parameters())
+    weight.data = weight.data.mT.contiguous().mT
+
+
+def channels_last(model: nn.Sequential) -> None:
+    weight = next(model.parameters())
+    weight.data = weight.data.contiguous(memory_format=torch.channels_last)
+
+
+def build() -> tuple[nn.Sequential, Parts]:
+    model = nn.Sequential(nn.Conv2d(2, 4, 3), nn.BatchNorm2d(4))
+    return model, Parts([model, torch.optim.AdamW(model.parameters())])
+
+
+def bucket(model: nn.Module) -> list[float]:
+    tensors = (*model.parameters(), *model.buffers())
+    return [value for one in tensors for value in one.as_strided([one.numel()], [1]).tolist()]
+
+
+@pytest.mark.parametrize("passed_again", [False, True])
+@pytest.mark.parametrize("change", [pruned, normalized, with_a_new_mean, transposed, channels_last])
+def test_s39_a_newcomer_has_its_tensors_in_the_same_order_and_layout(
+    change: Callable[[nn.Sequential], None], passed_again: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (model, running), (new_model, new) = build(), build()
+    change(model)
+    model(torch.rand(2, 2, 4, 4)).exp().sum().backward()
+    running.optimizers[0].step()
+    sent = [over_the_wire(one, monkeypatch) for one in running.capture().weights]
+    if passed_again:  # As to `world.restore`.
+        running = Parts(running.given)
+        running.load_weights(sent)
+    new.load_weights(sent)
+    assert bucket(new_model) == bucket(model)
+    assert all(map(is_equal, new.capture().weights, running.capture().weights))
+
+
+def test_a_newcomer_with_weights_of_another_type_is_refused() -> None:
+    (model, running), (_, new) = build(), build()
+    model.bfloat16()
+    with pytest.raises(ValueError, match=r"in torch\.float32 where .* has torch\.bfloat16"):
+        new.load_weights(running.capture().weights)
