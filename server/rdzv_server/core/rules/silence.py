@@ -110,10 +110,15 @@ def check(tables: Tables, *, before_expiry: bool = False) -> list[Session]:
 
 def spare(tables: Tables, session: Session) -> None:
     """Keep a disconnected session until the server hears somebody again."""
-    session.recover_until = max(tables.t + CUT_OFF_S_MAX, session.heard_at + session.lease_s)
+    session.recover_until = max(tables.t + CUT_OFF_S_MAX, _lease_end(session))
     session.expiring_since = None
     session.cut_off = session.was_cut_off = True
     leases.arm(tables, session)
+
+
+def _lease_end(session: Session) -> float:
+    """A restored session's lease begins anew with each leader, so it might never end."""
+    return session.heard_at + session.lease_s if session.seen_since_start else -math.inf
 
 
 def arrived(tables: Tables, session: Session) -> None:
@@ -292,14 +297,15 @@ def _begin(tables: Tables, heard_at: float, silent: list[Session]) -> None:
 
 
 def _end(tables: Tables) -> None:
-    """The network works, so the others get the same time to return as after a restart."""
+    """The network works, so the others get a lease to return, or as long as clients keep trying."""
     if is_outage(tables):
         tables.silence.ended_at = tables.t
     tables.silence.since = None
     recovery_s = len(tables.sessions) * leases.RECOVERY_S_PER_NODE
     for session in tables.sessions.values():
         if session.cut_off and session.suspect:
-            session.recover_until = tables.t + max(session.lease_s, recovery_s)
+            wait_s = max(min(session.lease_s, CUT_OFF_S_MAX), recovery_s)
+            session.recover_until = max(tables.t + wait_s, session.heard_at + session.lease_s)
             leases.arm(tables, session)
         session.cut_off = False
 

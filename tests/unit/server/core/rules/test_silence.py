@@ -220,18 +220,39 @@ def test_l7_a_key_client_on_the_servers_host_proves_nothing(
     assert not lab.reported("node_lost")
 
 
-@pytest.mark.parametrize("restarts", [False, True])
-def test_l2_the_wait_for_the_network_never_shortens_a_lease(restarts: bool) -> None:
+def _silent_job(lease_s: float, silent_s: int, *, restarts: bool = False) -> Lab:
     lab = Lab(Settings(leader="10.0.0.1:29500"), durable=True)
     for n in range(2):
-        lab.node(f"n{n}", peer=f"10.0.1.{n}", rules=policy(2), lease_s=900).join()
+        lab.node(f"n{n}", peer=f"10.0.1.{n}", rules=policy(2), lease_s=lease_s).join()
     if restarts:
         lab.restart()
-    for _ in range(179):
+    for _ in range(silent_s // 5):
         lab.advance(5)
     assert lab.reported("all_nodes_silent")
     assert not lab.reported("node_lost")
+    return lab
+
+
+def test_l2_the_wait_for_the_network_never_shortens_a_lease() -> None:
+    lab = _silent_job(900, 895)
     lab.advance(10)
+    assert lab.reported("node_lost")
+
+
+def test_l2_the_next_job_does_not_renew_the_long_lease_of_a_vanished_one() -> None:
+    lab = _silent_job(3600, 2700)
+    others = [lab.node("next", run="other", peer="10.0.1.9", lease_s=60).join()]
+    beat_all(lab, others, 895)
+    assert not lab.reported("node_lost")
+    beat_all(lab, others, 10)
+    assert lab.reported("node_lost")
+
+
+def test_l2_a_leader_that_nobody_reaches_gives_up_even_on_a_long_lease() -> None:
+    """It steps down long before an hour is over, and its successor would begin anew."""
+    lab = _silent_job(3600, 300, restarts=True)
+    for _ in range(6):
+        lab.advance(5)
     assert lab.reported("node_lost")
 
 
