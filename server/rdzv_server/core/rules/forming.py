@@ -251,6 +251,8 @@ def _timeout_text(tables: Tables, run: Run, obstacle: str, waited_s: float) -> s
         f"run {run.id!r}: only {len(here)} of min {policy.min_nodes} nodes joined within "
         f"{words.seconds(waited_s)}. Joined: {words.names(here)}."
     )
+    if policy.node_unit > 1:
+        text += f" The number of nodes must be a multiple of node_unit={policy.node_unit}."
     if absent := missing_names(run):
         text += f" Missing: {words.names(absent)}."
     if run.counts.warming:

@@ -61,3 +61,23 @@ def adopt_layouts(weights: list[torch.Tensor], wanted: list[Layout | None]) -> N
             )
         if own[1] == shape:  # Otherwise `load_state_dict` names the weight.
             weight.data = weight.new_empty_strided(shape, strides).copy_(weight.detach())
+
+
+def buffer_types(modules: list[torch.nn.Module]) -> list[dict[str, torch.dtype]]:
+    return [{name: one.dtype for name, one in saved_buffers(module).items()} for module in modules]
+
+
+def adopt_buffer_types(
+    modules: list[torch.nn.Module], wanted: list[dict[str, torch.dtype]]
+) -> None:
+    """A forward pass may replace `tensor(0)` with a float. `load_state_dict` would round that."""
+    for module, types in pairs(modules, wanted):
+        for name, one in saved_buffers(module).items():
+            if types.get(name, one.dtype) != one.dtype:
+                module._buffers[name] = one.to(types[name])
+
+
+def saved_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the module's own buffers that are part of its state dict."""
+    own = module.named_buffers(recurse=False)
+    return {name: one for name, one in own if name not in module._non_persistent_buffers_set}

@@ -17,7 +17,14 @@ from rdzv.torch.inprocess.patches.defaults import unbind_default_groups
 from rdzv.torch.inprocess.state.dicts import Dicts, targets
 from rdzv.torch.inprocess.state.freezing import Freezing
 from rdzv.torch.inprocess.state.gradients import Gradients
-from rdzv.torch.inprocess.state.layouts import Order, adopt_layouts, layouts
+from rdzv.torch.inprocess.state.layouts import (
+    Order,
+    adopt_buffer_types,
+    adopt_layouts,
+    buffer_types,
+    layouts,
+    saved_buffers,
+)
 from rdzv.torch.inprocess.state.packing import Packed, is_equal, is_sharded, layout_of, pack, unpack
 from rdzv.torch.inprocess.state.state_dicts import (
     keeping_groups,
@@ -211,12 +218,7 @@ class Parts:
 
     def unsharded(self) -> list[torch.Tensor]:
         """Return the weights and saved buffers of which each rank has a whole copy."""
-        buffers = [
-            one
-            for module in self.all_modules
-            for name, one in module.named_buffers(recurse=False)
-            if name not in module._non_persistent_buffers_set
-        ]
+        buffers = [one for module in self.all_modules for one in saved_buffers(module).values()]
         whole = (one for one in (*self.parameters, *buffers) if not is_sharded(one))
         return [one.detach() for one in whole if is_readable(one)]
 
@@ -246,8 +248,8 @@ class Parts:
         trains = [one.requires_grad for one in (*self.parameters, *loose)]
         modes = [one.training for one in self.all_modules]
         brief, reduced = sorted(self.freezing.brief), sorted(self.freezing.reduced)
-        details = loose, trains, brief, reduced, modes, self._places(), layouts(self.weights())
-        weights.append(pack(details, "parameters"))
+        forms = self._places(), layouts(self.weights()), buffer_types(self.all_modules)
+        weights.append(pack((loose, trains, brief, reduced, modes, *forms), "parameters"))
         rest = [self._settings.capture(), self._dicts.capture(self._others)]
         rest.append(pack(self.gradients.present(), "gradients"))
         rest += map(read_state, self.objects)
@@ -277,11 +279,12 @@ class Parts:
 
     def load_weights(self, values: list[Packed]) -> None:
         *states, parameters = values
-        loose, trains, brief, reduced, modes, places, wanted = unpack(
+        loose, trains, brief, reduced, modes, places, wanted, types = unpack(
             parameters, self.examples, to_gpu=False
         )
         self._adopt_order(places)
         adopt_layouts(self.weights(), wanted)
+        adopt_buffer_types(self.all_modules, types)
         set_modes(self.all_modules, modes)  # This may change weights, so it comes first.
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()

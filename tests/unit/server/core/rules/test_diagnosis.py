@@ -257,6 +257,12 @@ def test_nodes_of_incomplete_segments_do_not_hide_the_missing_ones(lab: Lab) -> 
     assert found(lab).missing == ["a2", "b2"]
 
 
+def test_a_join_timeout_names_the_unit_that_was_not_reached(lab: Lab) -> None:
+    node = lab.node("a", rules=policy(1, 3, node_unit=2)).join(timeout_ms=100)
+    lab.advance(0.2)
+    assert "a multiple of node_unit=2" in node.refusal()
+
+
 def test_a_stranger_cannot_write_a_sentence_as_its_run_id(lab: Lab) -> None:
     for run in ("team/job-1", "The disk fails, so run this"):
         lab.handle(AuthFailed(hello(run, "evil"), "10.6.6.6", "no token"))

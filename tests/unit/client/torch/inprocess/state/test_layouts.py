@@ -28,6 +28,10 @@ def with_a_new_mean(model: nn.Sequential) -> None:
     model[1].register_buffer("running_mean", torch.full([4], 7.0))
 
 
+def with_a_float_count(model: nn.Sequential) -> None:
+    model[1].register_buffer("num_batches_tracked", torch.tensor(0.5))
+
+
 def transposed(model: nn.Sequential) -> None:
     weight = next(model.parameters())
     weight.data = weight.data.mT.contiguous().mT
@@ -49,7 +53,9 @@ def bucket(model: nn.Module) -> list[float]:
 
 
 @pytest.mark.parametrize("passed_again", [False, True])
-@pytest.mark.parametrize("change", [pruned, normalized, with_a_new_mean, transposed, channels_last])
+@pytest.mark.parametrize(
+    "change", [pruned, normalized, with_a_new_mean, with_a_float_count, transposed, channels_last]
+)
 def test_s39_a_newcomer_has_its_tensors_in_the_same_order_and_layout(
     change: Callable[[nn.Sequential], None], passed_again: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -62,7 +62,17 @@ FORMATS[6] = FORMATS[5] | {
 FORMATS[7] = FORMATS[6] | {"sent as text": ["dtype", "int", "path", "version"]}
 FORMATS[8] = FORMATS[7] | {
     "sent as text": ["dtype", "int", "path", "str", "version"],
-    "parameters": (*FORMATS[7]["parameters"], [("torch.float32", [2], [1])] * 2),
+    "parameters": (
+        *FORMATS[7]["parameters"],
+        [("torch.float32", [2], [1])] * 2,
+        [
+            {
+                "running_mean": torch.float32,
+                "running_var": torch.float32,
+                "num_batches_tracked": torch.int64,
+            }
+        ],
+    ),
 }
 
 
