@@ -11,7 +11,7 @@ import torch
 from rdzv.torch.inprocess.state.packing import in_memory_order
 from rdzv.torch.inprocess.state.state_dicts import pairs
 
-Layout = tuple[str, list[int], list[int]]
+Layout = tuple[torch.dtype, list[int], list[int]]
 """A weight's type, shape and strides."""
 
 
@@ -41,26 +41,23 @@ def layouts(weights: list[torch.Tensor]) -> list[Layout | None]:
 
 def _layout(weight: torch.Tensor) -> Layout | None:
     is_plain = type(weight) in (torch.Tensor, torch.nn.Parameter) and not weight.is_nested
-    if is_plain and weight.layout is torch.strided and in_memory_order(weight).is_contiguous():
-        return str(weight.dtype), list(weight.shape), list(weight.stride())
+    can_train = is_plain and (weight.is_floating_point() or weight.is_complex())
+    if can_train and weight.layout is torch.strided and in_memory_order(weight).is_contiguous():
+        return weight.dtype, list(weight.shape), list(weight.stride())
     return None
 
 
 def adopt_layouts(weights: list[torch.Tensor], wanted: list[Layout | None]) -> None:
-    """Take over the sender's strides, as after `weight.data = qr(weight).Q`. Refuse its types."""
+    """Follow the sender, whose loop may have run `model.bfloat16()` or `w.data = qr(w).Q`."""
     for weight, theirs in pairs(weights, wanted):
         own = _layout(weight)
         if own is None or theirs is None or own == theirs:
             continue
         dtype, shape, strides = theirs
-        if own[0] != dtype:
-            raise ValueError(
-                f"this rank has a weight in {own[0]} where the rank with the state has {dtype}. "
-                "Give all nodes the same script and arguments, and convert the model before you "
-                "pass it to rdzv"
-            )
         if own[1] == shape:  # Otherwise `load_state_dict` names the weight.
-            weight.data = weight.new_empty_strided(shape, strides).copy_(weight.detach())
+            weight.data = weight.new_empty_strided(shape, strides, dtype=dtype).copy_(weight.data)
+            if weight.grad is not None:
+                weight.grad.data = weight.grad.data.to(dtype)
 
 
 def buffer_types(modules: list[torch.nn.Module]) -> list[dict[str, torch.dtype]]:

@@ -1,5 +1,6 @@
 """After a handover, DDP must fill its buckets in the same way on both ranks."""
 
+import copy
 from collections.abc import Callable
 
 import pytest
@@ -72,8 +73,17 @@ def test_s39_a_newcomer_has_its_tensors_in_the_same_order_and_layout(
     assert all(map(is_equal, new.capture().weights, running.capture().weights))
 
 
-def test_a_newcomer_with_weights_of_another_type_is_refused() -> None:
-    (model, running), (_, new) = build(), build()
-    model.bfloat16()
-    with pytest.raises(ValueError, match=r"in torch\.float32 where .* has torch\.bfloat16"):
-        new.load_weights(running.capture().weights)
+@pytest.mark.parametrize("has_gradients", [False, True])
+def test_a_newcomer_takes_over_the_type_of_the_weights(has_gradients: bool) -> None:
+    (model, running), (new_model, new) = build(), build()
+    data = torch.rand(2, 2, 4, 4)
+    if has_gradients:
+        new_model(data).sum().backward()
+    model.double()(data.double()).exp().sum().backward()
+    running.optimizers[0].step()
+    new.load_weights(copy.deepcopy(running.capture().weights))
+    for one, parts in (model, running), (new_model, new):
+        one.zero_grad(set_to_none=False)
+        one(data.double()).exp().sum().backward()
+        parts.optimizers[0].step()
+    assert bucket(new_model) == bucket(model)

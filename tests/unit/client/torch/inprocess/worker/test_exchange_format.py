@@ -64,7 +64,7 @@ FORMATS[8] = FORMATS[7] | {
     "sent as text": ["dtype", "int", "path", "str", "version"],
     "parameters": (
         *FORMATS[7]["parameters"],
-        [("torch.float32", [2], [1])] * 2,
+        [(torch.float32, [2], [1])] * 2,
         [
             {
                 "running_mean": torch.float32,
