@@ -7,6 +7,7 @@ differently, it would add the gradients of different weights, and nothing would 
 from typing import Any
 
 import torch
+from torch.nn import Parameter
 
 from rdzv.torch.inprocess.state.packing import in_memory_order
 from rdzv.torch.inprocess.state.state_dicts import pairs
@@ -16,7 +17,7 @@ Layout = tuple[torch.dtype, list[int], list[int]]
 
 
 class Order:
-    """The order in which modules have registered their own tensors. A newcomer has this one.
+    """The order of each module's tensors and children as it was built, and as a newcomer has it.
 
     `prune.remove` and `remove_parametrizations` register a weight again, behind the bias.
     """
@@ -26,7 +27,11 @@ class Order:
         self._names = [list(table) for table in self._tables()]
 
     def _tables(self) -> list[dict[str, Any]]:
-        tables = (table for one in self._modules for table in (one._parameters, one._buffers))
+        tables: list[object] = []
+        for one in self._modules:
+            tables += one._parameters, one._buffers
+            if not isinstance(one, torch.nn.Sequential):  # There the order is the model.
+                tables.append(one._modules)
         return [table if isinstance(table, dict) else {} for table in tables]  # Not TorchScript's.
 
     def restore(self) -> None:
@@ -40,18 +45,28 @@ def layouts(weights: list[torch.Tensor]) -> list[Layout | None]:
 
 
 def _layout(weight: torch.Tensor) -> Layout | None:
-    is_plain = type(weight) in (torch.Tensor, torch.nn.Parameter) and not weight.is_nested
-    can_train = is_plain and (weight.is_floating_point() or weight.is_complex())
+    kind = type(weight)  # A subclass without operations of its own only marks a weight.
+    is_plain = kind is torch.Tensor or (
+        issubclass(kind, Parameter) and kind.__torch_function__ is Parameter.__torch_function__
+    )
+    can_train = (
+        is_plain and not weight.is_nested and (weight.is_floating_point() or weight.is_complex())
+    )
     if can_train and weight.layout is torch.strided and in_memory_order(weight).is_contiguous():
         return weight.dtype, list(weight.shape), list(weight.stride())
     return None
 
 
-def adopt_layouts(weights: list[torch.Tensor], wanted: list[Layout | None]) -> None:
-    """Follow the sender, whose loop may have run `model.bfloat16()` or `w.data = qr(w).Q`."""
+def adopt_layouts(
+    weights: list[torch.Tensor], wanted: list[Layout | None], fixed: set[torch.Tensor]
+) -> None:
+    """Follow the sender, whose loop may have run `model.bfloat16()` or `w.data = qr(w).Q`.
+
+    The `fixed` weights stay as they are, because a DDP has already made its buckets for them.
+    """
     for weight, theirs in pairs(weights, wanted):
         own = _layout(weight)
-        if own is None or theirs is None or own == theirs:
+        if own is None or theirs is None or own == theirs or weight in fixed:
             continue
         dtype, shape, strides = theirs
         if own[1] == shape:  # Otherwise `load_state_dict` names the weight.

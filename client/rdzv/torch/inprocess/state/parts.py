@@ -277,13 +277,15 @@ class Parts:
         plain = (one for packed in modules for one in packed.tensors if type(one) is torch.Tensor)
         return [one for one in plain if (one.device, one.data_ptr()) in places]
 
-    def load_weights(self, values: list[Packed]) -> None:
+    def load_weights(self, values: list[Packed], *, rebuilt: bool = False) -> None:
+        """`rebuilt` objects belong to this world, so `rewrap` will not follow."""
         *states, parameters = values
         loose, trains, brief, reduced, modes, places, wanted, types = unpack(
             parameters, self.examples, to_gpu=False
         )
         self._adopt_order(places)
-        adopt_layouts(self.weights(), wanted)
+        if wanted != layouts(self.weights()):
+            adopt_layouts(self.weights(), wanted, _in_buckets() if rebuilt else set())
         adopt_buffer_types(self.all_modules, types)
         set_modes(self.all_modules, modes)  # This may change weights, so it comes first.
         for optimizer in self.optimizers:  # This makes room.
@@ -436,6 +438,13 @@ def _reduced(wrapper: DistributedDataParallel) -> list[torch.Tensor]:
         return [one for one in parameters if one.requires_grad]
     # This briefly takes as much memory as the gradients.
     return [one for bucket in reducer._get_zeros_like_grad_buckets() for one in bucket.parameters()]
+
+
+def _in_buckets() -> set[torch.Tensor]:
+    """Return the parameters of this world's DDP objects, whether the script passed those or not."""
+    found = instances(DistributedDataParallel)
+    live = (one for one in found if isinstance(vars(one).get("reducer"), dist.Reducer))
+    return {parameter for one in live for parameter in one.parameters()}
 
 
 def _has_optimizer(state: object) -> bool:

@@ -319,7 +319,7 @@ class TrainingState:
                 own.copy_(theirs)
         if receives or rebuilt:
             loaded_steps = parts.steps_taken() if handover.version == BUILT else 0
-            parts.load_weights(weights)
+            parts.load_weights(weights, rebuilt=rebuilt)
             if loaded_steps and loaded_steps > parts.steps_taken():
                 log.warning(
                     "rdzv: rank %d had loaded a later checkpoint than rank %d, and goes on with "

@@ -11,9 +11,20 @@ from torch.nn.utils import parametrizations, parametrize, prune
 
 from rdzv.torch.inprocess.state.packing import is_equal
 from rdzv.torch.inprocess.state.parts import Parts
+from tests.unit.client.torch.inprocess.alone import init_alone
 from tests.unit.client.torch.inprocess.state.test_packing import over_the_wire
 
 pytestmark = pytest.mark.torch
+
+
+class Marked(nn.Parameter):
+    pass
+
+
+def with_a_child_put_back(model: nn.Sequential) -> None:
+    child = model[1].first
+    del model[1].first
+    model[1].first = child
 
 
 def pruned(model: nn.Sequential) -> None:
@@ -45,6 +56,8 @@ def channels_last(model: nn.Sequential) -> None:
 
 def build() -> tuple[nn.Sequential, Parts]:
     model = nn.Sequential(nn.Conv2d(2, 4, 3), nn.BatchNorm2d(4))
+    model[0].weight = Marked(torch.rand(4, 2, 3, 3))
+    model[1].first, model[1].second = nn.BatchNorm1d(1), nn.BatchNorm1d(2)
     return model, Parts([model, torch.optim.AdamW(model.parameters())])
 
 
@@ -55,7 +68,16 @@ def bucket(model: nn.Module) -> list[float]:
 
 @pytest.mark.parametrize("passed_again", [False, True])
 @pytest.mark.parametrize(
-    "change", [pruned, normalized, with_a_new_mean, with_a_float_count, transposed, channels_last]
+    "change",
+    [
+        with_a_child_put_back,
+        pruned,
+        normalized,
+        with_a_new_mean,
+        with_a_float_count,
+        transposed,
+        channels_last,
+    ],
 )
 def test_s39_a_newcomer_has_its_tensors_in_the_same_order_and_layout(
     change: Callable[[nn.Sequential], None], passed_again: bool, monkeypatch: pytest.MonkeyPatch
@@ -67,7 +89,7 @@ def test_s39_a_newcomer_has_its_tensors_in_the_same_order_and_layout(
     sent = [over_the_wire(one, monkeypatch) for one in running.capture().weights]
     if passed_again:  # As to `world.restore`.
         running = Parts(running.given)
-        running.load_weights(sent)
+        running.load_weights(sent, rebuilt=True)
     new.load_weights(sent)
     assert bucket(new_model) == bucket(model)
     assert all(map(is_equal, new.capture().weights, running.capture().weights))
@@ -87,3 +109,17 @@ def test_a_newcomer_takes_over_the_type_of_the_weights(has_gradients: bool) -> N
         one(data.double()).exp().sum().backward()
         parts.optimizers[0].step()
     assert bucket(new_model) == bucket(model)
+
+
+@pytest.mark.parametrize("rebuilt", [False, True])
+def test_s39_the_strides_stay_under_a_ddp_that_gets_no_new_reducer(rebuilt: bool) -> None:
+    (model, running), (new_model, new) = build(), build()
+    channels_last(model)
+    init_alone()
+    try:
+        wrapper = nn.parallel.DistributedDataParallel(new_model)
+        new.load_weights(running.capture().weights, rebuilt=rebuilt)
+        assert next(wrapper.parameters()).is_contiguous() == rebuilt
+        del wrapper
+    finally:
+        torch.distributed.destroy_process_group()
