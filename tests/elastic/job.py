@@ -119,7 +119,6 @@ class Job:
             node.kill()
             assert "other weights than its replicas" not in node.log, node.log
             assert "like another rank" not in node.log, node.log
-            assert "have changed since the last step" not in node.log, node.log
         rows = events(self.nodes, "step") + events(self.nodes, "world")
         steps = max(row["step"] for row in rows)
         reference = self.cluster.start(f"{TRAINER}:reference", steps=steps, **self._model)

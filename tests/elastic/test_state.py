@@ -32,6 +32,7 @@ def test_s39_ranks_at_the_same_step_with_different_weights_are_made_equal(cluste
         command(second, action)
         job.trains(nodes, after=fence)
     assert sources(second) == ["checkpoint", "memory", "peer"]
+    assert [node.log.count("have changed since the last step") for node in nodes] == [0, 1]
     assert not job.wrong()
 
 
