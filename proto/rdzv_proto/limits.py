@@ -64,7 +64,7 @@ REPLIES_PER_RUN_MAX = 300_000
 DEFAULT_LEASE_MS = 15_000
 """It is the default of a message's field, so it cannot change within a protocol version."""
 
-LEASE_S_MAX = 3600.0
+LEASE_S_MAX = 3600
 """A silent node blocks its job for at most an hour."""
 
 HEARTBEATS_PER_LEASE = 3

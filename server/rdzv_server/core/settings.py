@@ -51,7 +51,7 @@ class Settings:
     """
     lease_s_min: float = 0.2
     """With a lease shorter than two ticks, an ordinary hiccup would restart the job."""
-    lease_s_max: float = limits.LEASE_S_MAX
+    lease_s_max: float = float(limits.LEASE_S_MAX)
 
     def __post_init__(self) -> None:
         for name in (

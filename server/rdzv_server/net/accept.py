@@ -51,9 +51,7 @@ BEHIND_S = 2 * RETRY_S
 """The listen backlog counts as empty after this long without a sign of waiting connections."""
 
 TURNED_AWAY_S = 12.0
-"""A client that was turned away counts as waiting for this long. It may first wait 3 s for each of
-two dead servers, and pauses for up to 2 s after each attempt.
-"""
+"""A turned-away client counts as waiting for this long. It may first try two dead servers."""
 
 FLOOD_RETRY_S = 0.005
 """This replaces `RETRY_S` during a flood, when openings can be evicted much sooner."""

@@ -16,7 +16,7 @@ Layout = tuple[torch.dtype, list[int], list[int]]
 """A weight's type, shape and strides."""
 
 
-class Order:
+class BuiltOrder:
     """The order of each module's tensors and children as it was built, and as a newcomer has it.
 
     `prune.remove` and `remove_parametrizations` register a weight again, behind the bias.

@@ -18,7 +18,7 @@ from rdzv.torch.inprocess.state.dicts import Dicts, targets
 from rdzv.torch.inprocess.state.freezing import Freezing
 from rdzv.torch.inprocess.state.gradients import Gradients
 from rdzv.torch.inprocess.state.layouts import (
-    Order,
+    BuiltOrder,
     adopt_buffer_types,
     adopt_layouts,
     buffer_types,
@@ -127,7 +127,7 @@ class Parts:
         self._dicts, self._settings = Dicts(dicts), _Settings(self.param_groups)
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
         _reshard(inner)
-        self._order = Order(inner)
+        self._order = BuiltOrder(inner)
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
         self.freezing = Freezing(self.parameters, self.optimizers)
