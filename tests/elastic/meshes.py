@@ -36,6 +36,25 @@ def unseeded_replicas(**_: object) -> None:
             report("replica", rank=own["rank"], weight=model.weight.to_local().item())
 
 
+def typed_replicas(**_: object) -> None:
+    """Each rank is a replica. WEIGHTS and REDUCE name its types."""
+    from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+    dtype, reduce = (getattr(torch, os.environ.get(n, "float32")) for n in ("WEIGHTS", "REDUCE"))
+    for world in elastic():
+        with world:
+            mesh = dist.init_device_mesh("cpu", (world.size, 1), mesh_dim_names=("copy", "shard"))
+            model = torch.nn.Linear(64, 64, dtype=dtype)
+            fully_shard(model, mesh=mesh, mp_policy=MixedPrecisionPolicy(reduce_dtype=reduce))
+            optimizer = torch.optim.SGD(model.parameters())
+            world.restore(model, optimizer, load=lambda: None)
+            while True:
+                model(torch.zeros(64, dtype=dtype)).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                report("step", size=world.size, fence=os.environ["RDZV_FENCE"])
+
+
 def random_buffers(**_: object) -> None:
     """Each rank has one shard, and a buffer that differs unless SEEDED is set."""
     from torch.distributed.fsdp import fully_shard

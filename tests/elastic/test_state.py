@@ -198,6 +198,18 @@ def test_the_state_of_another_script_is_not_loaded(cluster: Cluster) -> None:
     job.trains([old])
 
 
+def test_a_replica_of_a_sharded_model_with_other_types_fails_alone(cluster: Cluster) -> None:
+    need_sharding()
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0", "elastic": "yes"}, restarts=0)
+    old = job.add("meshes:typed_replicas")
+    job.trains([old])
+    for name, what in ("WEIGHTS", "weights"), ("REDUCE", "gradients reduced"):
+        new = job.add("meshes:typed_replicas", environment={name: "bfloat16"})
+        assert new.wait(2 * TIMEOUT_S) == 1
+        assert f"{what} in torch.bfloat16" in new.log
+        job.trains([old])
+
+
 def test_a_script_that_has_stopped_using_elastic_does_not_train_alone(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", conf={"last_call_timeout": "0"})
     old = job.add(command=[script(cluster, "train.py", more="lambda: elastic()")])

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.nn import Parameter
 
-from rdzv.torch.inprocess.state.packing import in_memory_order
+from rdzv.torch.inprocess.state.packing import in_memory_order, is_sharded
 from rdzv.torch.inprocess.state.state_dicts import pairs
 
 Layout = tuple[torch.dtype, list[int], list[int]]
@@ -73,6 +73,31 @@ def adopt_layouts(
             weight.data = weight.new_empty_strided(shape, strides, dtype=dtype).copy_(weight.data)
             if weight.grad is not None:
                 weight.grad.data = weight.grad.data.to(dtype)
+
+
+def fully_sharded(modules: list[torch.nn.Module]) -> list[Any]:
+    """Recognize the modules of FSDP2 without importing its package."""
+    return [m for m in modules if any(base.__name__ == "FSDPModule" for base in type(m).__mro__)]
+
+
+def sharded_types(weights: list[torch.Tensor], modules: list[torch.nn.Module]) -> str:
+    """Describe the types of a sharded model. It cannot adopt those of another rank."""
+    policies = (one._get_fsdp_state()._mp_policy for one in fully_sharded(modules))
+    types = {
+        "weights in ": {one.dtype for one in weights if is_sharded(one)},
+        "gradients reduced in ": {one.reduce_dtype or one.param_dtype for one in policies} - {None},
+    }
+    named = (what + " and ".join(sorted(map(str, its))) for what, its in types.items() if its)
+    return ", ".join(named) or "no sharded weights"
+
+
+def check_sharded_types(own: str, theirs: str) -> None:
+    """Ranks with different types would abort each other, or add up the wrong bits."""
+    if own != theirs:
+        raise ValueError(
+            f"this rank has built its model with {own}, and the rank with the state with {theirs}. "
+            "Give all nodes the same dtype and MixedPrecisionPolicy"
+        )
 
 
 def buffer_types(modules: list[torch.nn.Module]) -> list[dict[str, torch.dtype]]:

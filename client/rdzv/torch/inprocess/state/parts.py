@@ -6,7 +6,7 @@ import hashlib
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -22,6 +22,7 @@ from rdzv.torch.inprocess.state.layouts import (
     adopt_buffer_types,
     adopt_layouts,
     buffer_types,
+    fully_sharded,
     layouts,
     saved_buffers,
 )
@@ -126,7 +127,8 @@ class Parts:
         """The state of each object in its first world, until another is loaded into it."""
         self._dicts, self._settings = Dicts(dicts), _Settings(self.param_groups)
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
-        _reshard(inner)
+        for one in fully_sharded(inner):
+            one.reshard()  # After a forward pass, the root has weights that no optimizer knows.
         self._order = BuiltOrder(inner)
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
@@ -403,13 +405,6 @@ class Parts:
         with self.freezing.thawed(self.freezing.reduced):
             for wrapper in self.wrappers:
                 _rewrap(wrapper)
-
-
-def _reshard(modules: list[torch.nn.Module]) -> None:
-    """After a forward pass, FSDP2's root has plain weights that no optimizer knows."""
-    for one in modules:
-        if any(base.__name__ == "FSDPModule" for base in type(one).__mro__):
-            cast("Any", one).reshard()
 
 
 def _bit(number: int) -> int:

@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from rdzv.torch.inprocess.checks.forgotten import load_in_place
 from rdzv.torch.inprocess.checks.origin import Origin, check_origin, own_origin
+from rdzv.torch.inprocess.state.layouts import check_sharded_types, sharded_types
 from rdzv.torch.inprocess.state.packing import Courier, Packed, is_equal, pack, unpack
 from rdzv.torch.inprocess.state.parts import Capture, Parts
 from rdzv.torch.inprocess.state.state_dicts import load_object, read_state
@@ -32,7 +33,7 @@ TORN = -2
 UNSENDABLE = -3
 """The checkpoint has brought something that cannot be sent."""
 
-EXCHANGE_FORMAT = 8
+EXCHANGE_FORMAT = 9
 """Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
 that disagree on those abort each other. Only the first one, which compares this, never changes.
 """
@@ -300,7 +301,9 @@ class TrainingState:
         receives = handover.receives(me, offers[me])
         mine = handover.sources[offers[me].needs]
         sources = [handover.sources[shard] for shard in sorted(wanted)]
-        weights = self._broadcast(weights, sources, mine if receives else None)
+        types = sharded_types(parts.parameters, parts.all_modules)  # As built for this world.
+        values = [*weights, pack(types, "types")]
+        *weights, their_types = self._broadcast(values, sources, mine if receives else None)
         sources = handover.sources_of_statistics(offers)
         (sent,) = self._broadcast([Packed(b"", statistics)], sources, None if receives else mine)
         sources = list(handover.sources.values())
@@ -310,6 +313,7 @@ class TrainingState:
         if (found := Origin(*unpack(origin, {}, to_gpu=False))) != self._origin:
             check_origin(self._own, found)
             self._origin = found
+        check_sharded_types(types, unpack(their_types, {}, to_gpu=False))
         if handover.version == BUILT:
             self._compare_built(parts, handover, mine, rest)
         self._as_built &= self.version == handover.version and not rebuilt

@@ -244,14 +244,15 @@ class StepGate:
             for weight, copy in self._weights.items():
                 weight.copy_(copy)
         self._undone.give(self._buffers.roll_back())
-        if evaluated and self._is_swapped():
+        swapped = bool(evaluated or steps) and self._is_swapped()
+        if swapped and evaluated:
             log.warning(
                 "rdzv: this rank's state is lost. The world ended while the model had other "
                 "weights than after its last step, and was in eval() mode. Swap them back in a "
                 "`finally` block. If they are meant to stay, call train() there"
             )
             steps = None
-        elif steps and self._is_swapped():
+        elif swapped:
             log.warning(
                 "rdzv: the weights have changed since the last step, and training goes on with "
                 "them. If they were only swapped in, swap them back in a `finally` block"

@@ -74,6 +74,11 @@ FORMATS[8] = FORMATS[7] | {
         ],
     ),
 }
+FORMATS[9] = FORMATS[8] | {
+    "calls": "gather 2, gather 6, send [5, 0, 0, 0], send [0, 0, 0, 0], "
+    "gather 1, gather 3, send [1]",
+    "at the start": "gather 2, gather 6, send [5, 0, 0, 0], send [0, 0, 0, 0], gather 3",
+}
 
 
 class Survivor(Courier):
