@@ -44,6 +44,7 @@ from rdzv_server.net.pacing import NO_RUN, SERVING_S, Debts, Pace, rest_after_ti
 from rdzv_server.net.stream import Stream
 from rdzv_server.net.tcpstore import NoPortError, StoreConnection, StoreListeners, StorePorts
 from rdzv_server.net.timer import Timer
+from rdzv_server.net.tls_transport import HANDSHAKES
 from rdzv_server.storage.base import Lead, Stored
 from rdzv_server.storage.group_commit import GroupCommit
 
@@ -57,8 +58,8 @@ RETRY_AFTER_MS = 500
 """Clients wait this long before they reconnect. A restart takes about as long."""
 
 HELLOS_BEHIND_S = 0.05
-"""If hellos queue for longer, the server counts as behind. A returning node passes that queue up to
-four times, and the shortest default grace is 0.4 s.
+"""If hellos or TLS handshakes queue for longer, the server counts as behind. A returning node
+queues up to four times, and the shortest default grace is 0.4 s.
 """
 
 
@@ -186,7 +187,8 @@ class Server:
 
     def _report_backlog(self) -> None:
         """A node must not be declared lost while its connection or its hello waits here."""
-        behind = self._accepts_wait or self.pace.behind_s(NO_RUN) > HELLOS_BEHIND_S
+        queued_s = max(self.pace.behind_s(NO_RUN), self.pace.behind_s(HANDSHAKES))
+        behind = self._accepts_wait or queued_s > HELLOS_BEHIND_S
         if behind != self.tables.accepting.behind:
             self.handle(events.AcceptBacklog(behind))
 

@@ -22,6 +22,7 @@ from rdzv_server.core.state import clock
 from rdzv_server.net import backlog, pacing, postponed, stream
 from rdzv_server.net.backlog import Backlog, Room
 from rdzv_server.net.pacing import Share
+from rdzv_server.net.tls_transport import HANDSHAKES
 from rdzv_server.storage import group_commit
 from rdzv_server.storage.base import Changes, StorageError, Stored
 from tests.lab import some
@@ -399,11 +400,14 @@ async def test_refusals_of_malformed_requests_stay_within_the_limit(rig: Rig) ->
         assert (await node.expect(msg.Error)).code == ErrorCode.MALFORMED
 
 
-async def test_l10_a_node_outlasts_its_grace_while_hellos_wait_in_the_server(rig: Rig) -> None:
+@pytest.mark.parametrize("queue", [pacing.NO_RUN, HANDSHAKES], ids=["hellos", "handshakes"])
+async def test_l10_a_node_outlasts_its_grace_while_hellos_wait_in_the_server(
+    rig: Rig, queue: str
+) -> None:
     node = await rig.node("a", 600)
     pace, tables = rig.server.pace, rig.server.tables
     (session,) = tables.sessions.values()
-    share, busy = pace.share(pacing.NO_RUN), True
+    share, busy = pace.share(queue), True
 
     def hello() -> None:
         if busy:

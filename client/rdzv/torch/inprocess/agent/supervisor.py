@@ -535,6 +535,8 @@ class Supervisor:
                 self._pool.ask_for_step()
             with self._absence.napping():
                 self._poll(min(deadline, self._entry.at, self._departure.deadline, now + CHECK_S))
+            # If the job was suspended, its workers had no time either.
+            deadline += max(0.0, time.monotonic() - now - CHECK_S)
 
     def _check(self) -> None:
         pool, now = self._pool, time.monotonic()

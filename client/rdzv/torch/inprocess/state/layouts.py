@@ -4,6 +4,8 @@ A state dict goes by name and by value, but DDP adds up flat buckets. If two ran
 differently, it would add the gradients of different weights, and nothing would fail.
 """
 
+import logging
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -12,8 +14,13 @@ from torch.nn import Parameter
 from rdzv.torch.inprocess.state.packing import in_memory_order, is_sharded
 from rdzv.torch.inprocess.state.state_dicts import pairs
 
+log = logging.getLogger("rdzv")
+
 Layout = tuple[torch.dtype, list[int], list[int]]
 """A weight's type, shape and strides."""
+
+BufferKind = Callable[[torch.nn.Module], dict[str, torch.Tensor]]
+"""Picks some of a module's own buffers."""
 
 
 class BuiltOrder:
@@ -24,24 +31,30 @@ class BuiltOrder:
 
     def __init__(self, modules: list[torch.nn.Module]) -> None:
         self._modules = modules
-        self._names = [list(table) for table in self._tables()]
+        self._names = [list(table) for _, table in self._tables()]
 
-    def _tables(self) -> list[dict[str, Any]]:
-        tables: list[object] = []
+    def _tables(self) -> Iterator[tuple[torch.nn.Module, dict[str, Any]]]:
         for one in self._modules:
-            tables += one._parameters, one._buffers
+            tables: list[object] = [one._parameters, one._buffers]
             if not isinstance(one, torch.nn.Sequential):  # There the order is the model.
                 tables.append(one._modules)
-        return [table if isinstance(table, dict) else {} for table in tables]  # Not TorchScript's.
+            for table in tables:
+                yield one, table if isinstance(table, dict) else {}  # Not TorchScript's.
 
     def restore(self) -> None:
-        for table, names in pairs(self._tables(), self._names):
+        for (module, table), names in pairs(list(self._tables()), self._names):
             if list(table) != names and table.keys() == set(names):
                 table.update({name: table.pop(name) for name in names})
+                if table is module._modules and isinstance(module, torch.nn.ModuleDict):
+                    log.warning(
+                        "rdzv: a ModuleDict returns to the order in which it was built: %s. If the "
+                        "forward pass follows another, keep that as a list in a dict of the state",
+                        ", ".join(names),
+                    )
 
 
-def layouts(weights: list[torch.Tensor]) -> list[Layout | None]:
-    return [_layout(one) for one in weights]
+def layouts(tensors: Sequence[torch.Tensor | None]) -> list[Layout | None]:
+    return [None if one is None else _layout(one) for one in tensors]
 
 
 def _layout(weight: torch.Tensor) -> Layout | None:
@@ -57,22 +70,13 @@ def _layout(weight: torch.Tensor) -> Layout | None:
     return None
 
 
-def adopt_layouts(
-    weights: list[torch.Tensor], wanted: list[Layout | None], fixed: set[torch.Tensor]
-) -> None:
-    """Follow the sender, whose loop may have run `model.bfloat16()` or `w.data = qr(w).Q`.
-
-    The `fixed` weights stay as they are, because a DDP has already made its buckets for them.
-    """
-    for weight, theirs in pairs(weights, wanted):
-        own = _layout(weight)
-        if own is None or theirs is None or own == theirs or weight in fixed:
-            continue
-        dtype, shape, strides = theirs
-        if own[1] == shape:  # Otherwise `load_state_dict` names the weight.
-            weight.data = weight.new_empty_strided(shape, strides, dtype=dtype).copy_(weight.data)
-            if weight.grad is not None:
-                weight.grad.data = weight.grad.data.to(dtype)
+def adopt_layout(tensor: torch.Tensor | None, theirs: Layout | None) -> None:
+    """Follow the sender, whose loop may have run `model.bfloat16()` or `w.data = qr(w).Q`."""
+    if tensor is None or theirs is None or _layout(tensor) in (None, theirs):
+        return
+    dtype, shape, strides = theirs
+    if list(tensor.shape) == shape:  # Otherwise `load_state_dict` names the weight.
+        tensor.data = tensor.new_empty_strided(shape, strides, dtype=dtype).copy_(tensor.data)
 
 
 def fully_sharded(modules: list[torch.nn.Module]) -> list[Any]:
@@ -100,16 +104,16 @@ def check_sharded_types(own: str, theirs: str) -> None:
         )
 
 
-def buffer_types(modules: list[torch.nn.Module]) -> list[dict[str, torch.dtype]]:
-    return [{name: one.dtype for name, one in saved_buffers(module).items()} for module in modules]
+def buffer_types(modules: list[torch.nn.Module], kind: BufferKind) -> list[dict[str, torch.dtype]]:
+    return [{name: one.dtype for name, one in kind(module).items()} for module in modules]
 
 
 def adopt_buffer_types(
-    modules: list[torch.nn.Module], wanted: list[dict[str, torch.dtype]]
+    modules: list[torch.nn.Module], kind: BufferKind, wanted: list[dict[str, torch.dtype]]
 ) -> None:
     """A forward pass may replace `tensor(0)` with a float. `load_state_dict` would round that."""
     for module, types in pairs(modules, wanted):
-        for name, one in saved_buffers(module).items():
+        for name, one in kind(module).items():
             if types.get(name, one.dtype) != one.dtype:
                 module._buffers[name] = one.to(types[name])
 
@@ -118,3 +122,10 @@ def saved_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     """Return the module's own buffers that are part of its state dict."""
     own = module.named_buffers(recurse=False)
     return {name: one for name, one in own if name not in module._non_persistent_buffers_set}
+
+
+def unsaved_floats(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return its other buffers that `model.bfloat16()` would convert, such as a rotary table."""
+    own = module.named_buffers(recurse=False, remove_duplicate=False)
+    unsaved = module._non_persistent_buffers_set
+    return {name: one for name, one in own if name in unsaved and one.is_floating_point()}

@@ -19,12 +19,14 @@ from rdzv.torch.inprocess.state.freezing import Freezing
 from rdzv.torch.inprocess.state.gradients import Gradients
 from rdzv.torch.inprocess.state.layouts import (
     BuiltOrder,
+    Layout,
     adopt_buffer_types,
-    adopt_layouts,
+    adopt_layout,
     buffer_types,
     fully_sharded,
     layouts,
     saved_buffers,
+    unsaved_floats,
 )
 from rdzv.torch.inprocess.state.packing import Packed, is_equal, is_sharded, layout_of, pack, unpack
 from rdzv.torch.inprocess.state.state_dicts import (
@@ -52,15 +54,17 @@ class Capture(NamedTuple):
 
     shard: int
     weights: list[Packed]
-    """The modules and optimizers. They are equal on ranks with the same shard and step."""
+    """The modules and optimizers. They are equal on ranks with the same shard and step, except for
+    the last entry. That describes the gradients and caches, which each rank fills for itself.
+    """
     rest: list[Packed]
     """Learning rates, counters and the like. A rank can be interrupted before it updates them."""
     statistics: list[torch.Tensor]
     """Those tensors of `weights` that usually differ all the same."""
 
-    def without_statistics(self) -> list[Packed]:
+    def compared(self) -> list[Packed]:
         apart = set(self.statistics)
-        return [Packed(tree, [t for t in own if t not in apart]) for tree, own in self.weights]
+        return [Packed(tree, [t for t in own if t not in apart]) for tree, own in self.weights[:-1]]
 
 
 class _Settings:
@@ -250,8 +254,14 @@ class Parts:
         trains = [one.requires_grad for one in (*self.parameters, *loose)]
         modes = [one.training for one in self.all_modules]
         brief, reduced = sorted(self.freezing.brief), sorted(self.freezing.reduced)
-        forms = self._places(), layouts(self.weights()), buffer_types(self.all_modules)
+        forms = (
+            self._places(),
+            layouts(self.weights()),
+            buffer_types(self.all_modules, saved_buffers),
+        )
         weights.append(pack((loose, trains, brief, reduced, modes, *forms), "parameters"))
+        gradients = layouts([one.grad for one in self.weights()])
+        weights.append(pack((gradients, buffer_types(self.all_modules, unsaved_floats)), "caches"))
         rest = [self._settings.capture(), self._dicts.capture(self._others)]
         rest.append(pack(self.gradients.present(), "gradients"))
         rest += map(read_state, self.objects)
@@ -281,14 +291,14 @@ class Parts:
 
     def load_weights(self, values: list[Packed], *, rebuilt: bool = False) -> None:
         """`rebuilt` objects belong to this world, so `rewrap` will not follow."""
-        *states, parameters = values
+        *states, parameters, unsaved = values
         loose, trains, brief, reduced, modes, places, wanted, types = unpack(
             parameters, self.examples, to_gpu=False
         )
         self._adopt_order(places)
-        if wanted != layouts(self.weights()):
-            adopt_layouts(self.weights(), wanted, _in_buckets() if rebuilt else set())
-        adopt_buffer_types(self.all_modules, types)
+        if wanted != layouts(self.weights()):  # The search for DDP objects is slow.
+            self._adopt_layouts(wanted, unsaved, _in_buckets() if rebuilt else set())
+        adopt_buffer_types(self.all_modules, saved_buffers, types)
         set_modes(self.all_modules, modes)  # This may change weights, so it comes first.
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
@@ -302,6 +312,19 @@ class Parts:
             one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
         for one, value in pairs(self._loose(), loose):
             one.detach().copy_(value)
+
+    def _adopt_layouts(
+        self, wanted: list[Layout | None], unsaved: Packed, fixed: set[torch.Tensor]
+    ) -> None:
+        """The `fixed` weights stay as they are, because a DDP has made its buckets for them."""
+        gradients, caches = unpack(unsaved, {}, to_gpu=False)
+        types = [one.dtype for one in self.weights()]
+        for weight, layout, of_gradient in zip(self.weights(), wanted, gradients, strict=True):
+            if weight not in fixed:
+                adopt_layout(weight, layout)
+                adopt_layout(weight.grad, of_gradient)
+        if types != [one.dtype for one in self.weights()]:  # A cache's type alone may be its key.
+            adopt_buffer_types(self.all_modules, unsaved_floats, caches)
 
     def _adopt_order(self, places: list[list[int | None]]) -> None:
         """An optimizer's state goes by position. Groups from a set differ between processes."""

@@ -286,7 +286,7 @@ class TrainingState:
     def _gather(self, has: int, parts: Parts) -> list[Offer]:
         assert self._capture is not None, "an offer without this rank's state"
         compares = self.version > BUILT and dist.get_world_size() > 1
-        values = self._capture.without_statistics(), [Packed(b"", self._capture.statistics)]
+        values = self._capture.compared(), [Packed(b"", self._capture.statistics)]
         checksums = map(self._courier.checksum, values) if compares else ()
         mine = Offer(self.version, has, parts.shard, int(parts.split_by_hand), *checksums)
         return without_strays([Offer(*row) for row in self._courier.gather(mine)])

@@ -63,6 +63,9 @@ class Witness:
             return False
         return not (_same(now, self.sample.to(now)) | (now == 0)).all()  # Pruning is no swap.
 
+    def converted(self) -> bool:
+        return self.sample.numel() > 0 and self.weight.dtype != self.sample.dtype
+
 
 class Buffers:
     """The buffers as of the last step. A forward pass changes them, and DDP broadcasts them."""
@@ -162,7 +165,9 @@ class Modes:
         """Return True if other weights, such as an average, were put in after the last step."""
         if self._between is not None and not _same(*self._between).all():
             return False  # This script changes the weights after each step, as clipping does.
-        return not self._wraps_step and self.witness.changed()
+        # Before its first step, a script may still be converting the model that it has built.
+        converted = self._between is not None and self.witness.converted()
+        return not self._wraps_step and (converted or self.witness.changed())
 
 
 def _same(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:

@@ -5,6 +5,8 @@ import dataclasses
 import math
 import select
 import signal
+import threading
+import time
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any, cast
@@ -188,6 +190,31 @@ def test_a_worker_that_does_not_answer_costs_only_its_own_node_a_restart(cluster
     assert a.enters().environment["WORLD_SIZE"] == "1"
     until(lambda: b.restarts, TIMEOUT_S, "b is handed back to torchrun")
     assert not a.restarts
+
+
+def test_a_suspension_does_not_use_up_the_time_to_answer(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = pair(cluster)
+    a.say(Did.BREAK)
+    a.shuts()
+    b.gets(Do.SHUT)
+    poll, pollers = b.pool.poll, list[threading.Thread]()
+
+    def suspended_once(timeout_s: float | None) -> None:
+        pollers.append(threading.current_thread())
+        poll(timeout_s)
+
+    def monotonic() -> float:
+        return time.monotonic() + 10 * TIMEOUT_S * (threading.current_thread() in pollers)
+
+    monkeypatch.setattr(b.pool, "poll", suspended_once)
+    clock = SimpleNamespace(monotonic=monotonic)
+    monkeypatch.setattr("rdzv.torch.inprocess.agent.supervisor.time", clock)
+    until(lambda: len(pollers) > 1 or b.restarts, TIMEOUT_S, "b runs again")
+    assert not b.restarts
+    b.say(Did.SHUT)
+    assert b.gets(Do.ENTER).environment["WORLD_SIZE"] == "2"
 
 
 def test_a_worker_with_the_only_state_may_take_long_to_answer(cluster: Cluster) -> None:

@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 import torch
@@ -92,7 +93,7 @@ def test_s39_a_newcomer_has_its_tensors_in_the_same_order_and_layout(
         running.load_weights(sent, rebuilt=True)
     new.load_weights(sent)
     assert bucket(new_model) == bucket(model)
-    assert all(map(is_equal, new.capture().weights, running.capture().weights))
+    assert all(map(is_equal, new.capture().weights[:-1], running.capture().weights[:-1]))
 
 
 @pytest.mark.parametrize("has_gradients", [False, True])
@@ -123,3 +124,54 @@ def test_s39_the_strides_stay_under_a_ddp_that_gets_no_new_reducer(rebuilt: bool
         del wrapper
     finally:
         torch.distributed.destroy_process_group()
+
+
+@pytest.mark.parametrize(
+    ("convert", "dtype"),
+    [
+        (lambda model: model.bfloat16(), torch.bfloat16),
+        (lambda model: model[0].bfloat16(), torch.float32),
+        (lambda model: setattr(model, "table", model.table.half()), torch.float32),
+    ],
+    ids=["the model", "a layer", "only the cache"],
+)
+def test_s39_an_unsaved_buffer_follows_if_it_was_converted_with_the_weights(
+    convert: Callable[[nn.Module], object], dtype: torch.dtype
+) -> None:
+    (model, running), (new_model, new) = build(), build()
+    for one in (model, new_model):
+        one.register_buffer("table", torch.ones(2), persistent=False)
+    convert(model)
+    new.load_weights(running.capture().weights)
+    assert new_model.table.dtype is dtype
+
+
+def test_a_rank_with_its_own_cache_needs_no_weights() -> None:
+    model, parts = build()
+    before = parts.capture().compared()
+    model.register_buffer("table", torch.ones(2), persistent=False)
+    assert all(map(is_equal, parts.capture().compared(), before))
+
+
+@pytest.mark.parametrize("with_gradients", [False, True])
+def test_s39_a_kept_gradient_has_the_strides_of_the_senders(with_gradients: bool) -> None:
+    """A fused optimizer pairs it with its weight by memory. A script's flat buffer must stay."""
+    (model, running), (new_model, new) = build(), build()
+    for one in (model, new_model):
+        one(torch.rand(2, 2, 4, 4)).sum().backward()
+    weights: list[Any] = [next(one.parameters()) for one in (model, new_model)]
+    memory = weights[1].grad.data_ptr()
+    channels_last(model)
+    if with_gradients:
+        weights[0].grad = weights[0].grad.contiguous(memory_format=torch.channels_last)
+    new.load_weights(running.capture().weights)
+    assert weights[1].grad.stride() == weights[0].grad.stride()
+    assert (weights[1].grad.data_ptr() != memory) == with_gradients
+
+
+def test_a_module_dict_that_returns_to_its_order_is_named(caplog: pytest.LogCaptureFixture) -> None:
+    model = nn.ModuleDict({name: nn.Linear(1, 1) for name in "ab"})
+    parts = Parts([model, torch.optim.SGD(model.parameters())])
+    model["a"] = model.pop("a")
+    parts.capture()
+    assert "order in which it was built: a, b" in caplog.text

@@ -341,7 +341,7 @@ def test_s39_an_optimizer_in_another_order_gets_the_state_of_each_parameter() ->
     for theirs, mine in zip(running.parameters, new.parameters, strict=True):
         sent, loaded = running.optimizers[0].state[theirs], new.optimizers[0].state[mine]
         assert torch.equal(sent["exp_avg"], loaded["exp_avg"])
-    assert new.capture().weights[-1].tree == running.capture().weights[-1].tree
+    assert new.capture().compared()[-1].tree == running.capture().compared()[-1].tree
 
 
 @pytest.mark.parametrize(("groups", "loose"), [([[1, 0], [2]], 1), ([[0, 2], [1]], 0)])

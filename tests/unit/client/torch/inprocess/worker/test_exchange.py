@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rdzv.torch.inprocess.checks.origin import own_origin
+from rdzv.torch.inprocess.state.layouts import sharded_types
 from rdzv.torch.inprocess.state.packing import pack
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker import exchange
@@ -77,7 +78,8 @@ def test_a_rank_warns_if_it_gives_up_a_later_checkpoint(
     sent = loaded(2).capture()
     origin = pack(own_origin(), "origin")
     courier = Mock(gather=lambda row: [list(row)] * 2)
-    courier.receive.side_effect = [sent.weights, [*sent.rest, origin]]
+    types = pack(sharded_types([], []), "types")
+    courier.receive.side_effect = [[*sent.weights, types], [*sent.rest, origin]]
     exchange.TrainingState(courier).restore(loaded(own_steps), None, rebuilt=False)
     assert log.warning.called is warns
 

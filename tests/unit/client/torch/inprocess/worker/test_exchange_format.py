@@ -75,9 +75,10 @@ FORMATS[8] = FORMATS[7] | {
     ),
 }
 FORMATS[9] = FORMATS[8] | {
-    "calls": "gather 2, gather 6, send [5, 0, 0, 0], send [0, 0, 0, 0], "
+    "calls": "gather 2, gather 6, send [5, 0, 0, 0, 0], send [0, 0, 0, 0], "
     "gather 1, gather 3, send [1]",
-    "at the start": "gather 2, gather 6, send [5, 0, 0, 0], send [0, 0, 0, 0], gather 3",
+    "at the start": "gather 2, gather 6, send [5, 0, 0, 0, 0], send [0, 0, 0, 0], gather 3",
+    "caches": ([None, None], [{"table": torch.float32}]),
 }
 
 
@@ -129,7 +130,8 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
         "chunk": packing.CHUNK_BYTES,
         "sent as text": sorted(packing._FROM_TEXT),
         "iteration of a stage": gate.OPTIMIZERS_MAX,
-        "parameters": packing.unpack(parts.capture().weights[-1], {}, to_gpu=False),
+        "parameters": packing.unpack(parts.capture().weights[-2], {}, to_gpu=False),
+        "caches": packing.unpack(parts.capture().weights[-1], {}, to_gpu=False),
     } == FORMATS[exchange.EXCHANGE_FORMAT]
 
 

@@ -413,6 +413,16 @@ def test_other_weights_outside_an_evaluation_are_kept_with_a_warning(
     assert ("have changed since the last step" in caplog.text) == swaps
 
 
+@pytest.mark.parametrize("stepped", [False, True])
+def test_s39_a_model_that_is_converted_for_an_evaluation_counts_as_swapped(
+    one: Guarded, stepped: bool
+) -> None:
+    one.begin()
+    train(one, "01" * stepped)
+    one.model.eval().bfloat16()
+    assert (one.gate.roll_back() is None) == stepped
+
+
 def test_s38_an_optimizer_that_is_reset_with_its_constructor_stays_guarded(one: Guarded) -> None:
     for optimizer, layer in zip(one.optimizers, one.model, strict=True):
         torch.optim.AdamW.__init__(optimizer, layer.parameters(), fused=optimizer.defaults["fused"])
