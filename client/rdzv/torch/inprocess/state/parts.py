@@ -18,16 +18,15 @@ from rdzv.torch.inprocess.state.dicts import Dicts, targets
 from rdzv.torch.inprocess.state.freezing import Freezing
 from rdzv.torch.inprocess.state.gradients import Gradients
 from rdzv.torch.inprocess.state.layouts import (
-    BuiltOrder,
     Layout,
     adopt_buffer_types,
     adopt_layout,
     buffer_types,
-    fully_sharded,
     layouts,
     saved_buffers,
     unsaved_floats,
 )
+from rdzv.torch.inprocess.state.order import Names, Order
 from rdzv.torch.inprocess.state.packing import Packed, is_equal, is_sharded, layout_of, pack, unpack
 from rdzv.torch.inprocess.state.state_dicts import (
     keeping_groups,
@@ -55,7 +54,7 @@ class Capture(NamedTuple):
     shard: int
     weights: list[Packed]
     """The modules and optimizers. They are equal on ranks with the same shard and step, except for
-    the last entry. That describes the gradients and caches, which each rank fills for itself.
+    the last entry. That describes the gradients and caches too, which each rank fills for itself.
     """
     rest: list[Packed]
     """Learning rates, counters and the like. A rank can be interrupted before it updates them."""
@@ -133,9 +132,9 @@ class Parts:
         self.all_modules = inner = [one for module in self.modules for one in module.modules()]
         for one in fully_sharded(inner):
             one.reshard()  # After a forward pass, the root has weights that no optimizer knows.
-        self._order = BuiltOrder(inner)
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
+        self._order = Order(self.modules, inner, self.parameters)
         self.freezing = Freezing(self.parameters, self.optimizers)
         reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
         self.freezing.reduced = {at for at, one in enumerate(self.parameters) if one in reduced}
@@ -261,7 +260,8 @@ class Parts:
         )
         weights.append(pack((loose, trains, brief, reduced, modes, *forms), "parameters"))
         gradients = layouts([one.grad for one in self.weights()])
-        weights.append(pack((gradients, buffer_types(self.all_modules, unsaved_floats)), "caches"))
+        caches = buffer_types(self.all_modules, unsaved_floats)
+        weights.append(pack((gradients, caches, *self._order.names()), "caches"))
         rest = [self._settings.capture(), self._dicts.capture(self._others)]
         rest.append(pack(self.gradients.present(), "gradients"))
         rest += map(read_state, self.objects)
@@ -295,9 +295,14 @@ class Parts:
         loose, trains, brief, reduced, modes, places, wanted, types = unpack(
             parameters, self.examples, to_gpu=False
         )
-        self._adopt_order(places)
-        if wanted != layouts(self.weights()):  # The search for DDP objects is slow.
-            self._adopt_layouts(wanted, unsaved, _in_buckets() if rebuilt else set())
+        gradients, caches, *names = unpack(unsaved, {}, to_gpu=False)
+        if self._order.adopt(Names(*names)):
+            self.freezing = Freezing(self.parameters, self.optimizers)
+        self._adopt_places(places)
+        differs = wanted != layouts(self.weights())  # The search for DDP objects is slow.
+        if differs and self._adopt_layouts(wanted, gradients, rebuilt=rebuilt):
+            # Otherwise a cache keeps its type, by which the script may tell that it is stale.
+            adopt_buffer_types(self.all_modules, unsaved_floats, caches)
         adopt_buffer_types(self.all_modules, saved_buffers, types)
         set_modes(self.all_modules, modes)  # This may change weights, so it comes first.
         for optimizer in self.optimizers:  # This makes room.
@@ -314,19 +319,18 @@ class Parts:
             one.detach().copy_(value)
 
     def _adopt_layouts(
-        self, wanted: list[Layout | None], unsaved: Packed, fixed: set[torch.Tensor]
-    ) -> None:
-        """The `fixed` weights stay as they are, because a DDP has made its buckets for them."""
-        gradients, caches = unpack(unsaved, {}, to_gpu=False)
+        self, wanted: list[Layout | None], gradients: list[Layout | None], *, rebuilt: bool
+    ) -> bool:
+        """Return True if a weight has got another type."""
+        fixed = in_buckets() if rebuilt else set()  # A DDP has made its buckets for these.
         types = [one.dtype for one in self.weights()]
         for weight, layout, of_gradient in zip(self.weights(), wanted, gradients, strict=True):
             if weight not in fixed:
                 adopt_layout(weight, layout)
                 adopt_layout(weight.grad, of_gradient)
-        if types != [one.dtype for one in self.weights()]:  # A cache's type alone may be its key.
-            adopt_buffer_types(self.all_modules, unsaved_floats, caches)
+        return types != [one.dtype for one in self.weights()]
 
-    def _adopt_order(self, places: list[list[int | None]]) -> None:
+    def _adopt_places(self, places: list[list[int | None]]) -> None:
         """An optimizer's state goes by position. Groups from a set differ between processes."""
         own = self._places()
         if own == places:
@@ -430,6 +434,11 @@ class Parts:
                 _rewrap(wrapper)
 
 
+def fully_sharded(modules: list[torch.nn.Module]) -> list[Any]:
+    """Recognize the modules of FSDP2 without importing its package."""
+    return [m for m in modules if any(base.__name__ == "FSDPModule" for base in type(m).__mro__)]
+
+
 def _bit(number: int) -> int:
     """The bits travel in one int64, so the objects beyond them share the last."""
     return 1 << min(number, 62)
@@ -458,7 +467,7 @@ def _reduced(wrapper: DistributedDataParallel) -> list[torch.Tensor]:
     return [one for bucket in reducer._get_zeros_like_grad_buckets() for one in bucket.parameters()]
 
 
-def _in_buckets() -> set[torch.Tensor]:
+def in_buckets() -> set[torch.Tensor]:
     """Return the parameters of this world's DDP objects, whether the script passed those or not."""
     found = instances(DistributedDataParallel)
     live = (one for one in found if isinstance(vars(one).get("reducer"), dist.Reducer))

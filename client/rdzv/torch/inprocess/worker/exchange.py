@@ -15,9 +15,9 @@ from weakref import WeakKeyDictionary
 import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
+from rdzv.torch.inprocess.checks.builds import Build, build_of, check_build
 from rdzv.torch.inprocess.checks.forgotten import load_in_place
 from rdzv.torch.inprocess.checks.origin import Origin, check_origin, own_origin
-from rdzv.torch.inprocess.state.layouts import check_sharded_types, sharded_types
 from rdzv.torch.inprocess.state.packing import Courier, Packed, is_equal, pack, unpack
 from rdzv.torch.inprocess.state.parts import Capture, Parts
 from rdzv.torch.inprocess.state.state_dicts import load_object, read_state
@@ -301,19 +301,20 @@ class TrainingState:
         receives = handover.receives(me, offers[me])
         mine = handover.sources[offers[me].needs]
         sources = [handover.sources[shard] for shard in sorted(wanted)]
-        types = sharded_types(parts.parameters, parts.all_modules)  # As built for this world.
-        values = [*weights, pack(types, "types")]
-        *weights, their_types = self._broadcast(values, sources, mine if receives else None)
+        weights = self._broadcast(weights, sources, mine if receives else None)
         sources = handover.sources_of_statistics(offers)
         (sent,) = self._broadcast([Packed(b"", statistics)], sources, None if receives else mine)
         sources = list(handover.sources.values())
-        if not any(one.by_hand for one in offers):  # A stage has its own settings and averages.
+        by_hand = any(one.by_hand for one in offers)
+        if not by_hand:  # A stage has its own settings and averages.
             sources = [mine := min(sources)]
-        *rest, origin = self._broadcast([*rest, pack(self._origin, "origin")], sources, mine)
+        about = pack(self._origin, "origin"), pack(build_of(parts), "build")
+        *rest, origin, build = self._broadcast([*rest, *about], sources, mine)
         if (found := Origin(*unpack(origin, {}, to_gpu=False))) != self._origin:
             check_origin(self._own, found)
             self._origin = found
-        check_sharded_types(types, unpack(their_types, {}, to_gpu=False))
+        if not by_hand or offers[mine].needs == offers[me].needs:  # It may build another stage now.
+            check_build(parts, Build(*unpack(build, {}, to_gpu=False)), rebuilt=self._rebuilt)
         if handover.version == BUILT:
             self._compare_built(parts, handover, mine, rest)
         self._as_built &= self.version == handover.version and not rebuilt
@@ -323,7 +324,7 @@ class TrainingState:
                 own.copy_(theirs)
         if receives or rebuilt:
             loaded_steps = parts.steps_taken() if handover.version == BUILT else 0
-            parts.load_weights(weights, rebuilt=rebuilt)
+            parts.load_weights(weights, rebuilt=self._rebuilt)
             if loaded_steps and loaded_steps > parts.steps_taken():
                 log.warning(
                     "rdzv: rank %d had loaded a later checkpoint than rank %d, and goes on with "

@@ -167,11 +167,3 @@ def test_s39_a_kept_gradient_has_the_strides_of_the_senders(with_gradients: bool
     new.load_weights(running.capture().weights)
     assert weights[1].grad.stride() == weights[0].grad.stride()
     assert (weights[1].grad.data_ptr() != memory) == with_gradients
-
-
-def test_a_module_dict_that_returns_to_its_order_is_named(caplog: pytest.LogCaptureFixture) -> None:
-    model = nn.ModuleDict({name: nn.Linear(1, 1) for name in "ab"})
-    parts = Parts([model, torch.optim.SGD(model.parameters())])
-    model["a"] = model.pop("a")
-    parts.capture()
-    assert "order in which it was built: a, b" in caplog.text

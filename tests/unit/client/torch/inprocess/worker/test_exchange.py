@@ -9,8 +9,8 @@ import torch._dynamo  # The first optimizer would import it, which sets a variab
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rdzv.torch.inprocess.checks.builds import build_of
 from rdzv.torch.inprocess.checks.origin import own_origin
-from rdzv.torch.inprocess.state.layouts import sharded_types
 from rdzv.torch.inprocess.state.packing import pack
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker import exchange
@@ -78,10 +78,24 @@ def test_a_rank_warns_if_it_gives_up_a_later_checkpoint(
     sent = loaded(2).capture()
     origin = pack(own_origin(), "origin")
     courier = Mock(gather=lambda row: [list(row)] * 2)
-    types = pack(sharded_types([], []), "types")
-    courier.receive.side_effect = [[*sent.weights, types], [*sent.rest, origin]]
+    build = pack(build_of(loaded(0)), "build")
+    courier.receive.side_effect = [sent.weights, [*sent.rest, origin, build]]
     exchange.TrainingState(courier).restore(loaded(own_steps), None, rebuilt=False)
     assert log.warning.called is warns
+
+
+def test_s39_new_objects_count_as_rebuilt_after_a_load_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their DDP gets no new reducer, so its weights must keep their order and strides."""
+    model = torch.nn.Linear(1, 1)
+    parts = Parts((model, torch.optim.SGD(model.parameters())))
+    monkeypatch.setattr(exchange, "dist", Mock(get_rank=lambda: 1, get_world_size=lambda: 2))
+    monkeypatch.setattr(exchange, "check_build", check := Mock())
+    monkeypatch.setattr(parts, "load_weights", load := Mock())
+    sent, about = parts.capture(), [pack(one, "") for one in (own_origin(), build_of(parts))]
+    courier = Mock(gather=lambda row: [list(row)] * 2)
+    courier.receive.side_effect = [sent.weights, [*sent.rest, *about]]
+    exchange.TrainingState(courier).restore(parts, lambda: None, rebuilt=True)
+    assert check.call_args.kwargs == load.call_args.kwargs == {"rebuilt": True}
 
 
 @pytest.fixture

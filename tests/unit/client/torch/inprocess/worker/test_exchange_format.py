@@ -8,6 +8,7 @@ import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
 from rdzv.torch.inprocess.checks import resuming
+from rdzv.torch.inprocess.checks.builds import Build
 from rdzv.torch.inprocess.checks.origin import Origin
 from rdzv.torch.inprocess.state import caches, packing
 from rdzv.torch.inprocess.state.packing import Courier, Packed
@@ -75,10 +76,17 @@ FORMATS[8] = FORMATS[7] | {
     ),
 }
 FORMATS[9] = FORMATS[8] | {
-    "calls": "gather 2, gather 6, send [5, 0, 0, 0, 0], send [0, 0, 0, 0], "
+    "calls": "gather 2, gather 6, send [5, 0, 0, 0], send [0, 0, 0, 0, 0], "
     "gather 1, gather 3, send [1]",
-    "at the start": "gather 2, gather 6, send [5, 0, 0, 0, 0], send [0, 0, 0, 0], gather 3",
-    "caches": ([None, None], [{"table": torch.float32}]),
+    "at the start": "gather 2, gather 6, send [5, 0, 0, 0], send [0, 0, 0, 0, 0], gather 3",
+    "fields": [*FORMATS[8]["fields"], "types order"],
+    "caches": (
+        [None, None],
+        [{"table": torch.float32}],
+        {"0": "weight.bias.running_mean.running_var.num_batches_tracked.table"},
+        ["0"],
+        ["0.weight", "0.bias"],
+    ),
 }
 
 
@@ -124,7 +132,7 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
     assert {
         "calls": ", ".join(courier.calls),
         "at the start": at_the_start,
-        "fields": [" ".join(one._fields) for one in (exchange.Offer, Origin)],
+        "fields": [" ".join(one._fields) for one in (exchange.Offer, Origin, Build)],
         "broadcasts": [len(one.args[0]) for one in dist.broadcast.call_args_list],
         "checksum": courier.checksum(sample),
         "chunk": packing.CHUNK_BYTES,

@@ -1,0 +1,120 @@
+"""Keeps the order of a model's tensors and modules equal on all ranks.
+
+A state dict goes by name, but DDP and the optimizers go by position. If two ranks had different
+orders, they would add the gradients of different weights, and nothing would fail.
+"""
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch.nn import Module
+
+from rdzv.torch.inprocess.state.state_dicts import pairs
+
+log = logging.getLogger("rdzv")
+
+Named = Callable[[Module, str], Iterable[tuple[str, Any]]]
+"""Lists the parameters or the modules of a model, with a prefix before each name."""
+
+
+class Names(NamedTuple):
+    """One rank's order."""
+
+    members: dict[str, str]
+    """The parameters, buffers and children of each module, with dots between them."""
+    modules: list[str]
+    parameters: list[str]
+
+
+class Order:
+    """Sorts the models, and the two lists by whose positions the ranks refer to their pieces."""
+
+    def __init__(
+        self, models: list[Module], modules: list[Module], parameters: list[torch.nn.Parameter]
+    ) -> None:
+        self._models, self._modules, self._parameters = models, modules, parameters
+        self._first = [list(table) for _, table in self._movable()]
+
+    def _movable(self) -> Iterator[tuple[Module, dict[str, Any]]]:
+        for one in self._modules:
+            for table in _tables(one):
+                is_the_model = table is one._modules and isinstance(one, torch.nn.Sequential)
+                yield one, table if isinstance(table, dict) and not is_the_model else {}
+
+    def restore(self) -> None:
+        """Return to the first order. `prune.remove` registers a weight again, behind the bias."""
+        for (module, table), names in pairs(list(self._movable()), self._first):
+            if list(table) != names and table.keys() == set(names):
+                table.update({name: table.pop(name) for name in names})
+                if table is module._modules and isinstance(module, torch.nn.ModuleDict):
+                    log.warning(
+                        "rdzv: a ModuleDict returns to the order in which it was built: %s. If the "
+                        "forward pass follows another, keep that as a list in a dict of the state",
+                        ", ".join(names),
+                    )
+
+    def names(self) -> Names:
+        members = {
+            path: ".".join(name for table in _tables(one) for name, _ in table.items())
+            for path, one in self._named(_all_modules)
+        }
+        modules = self._labels(self._modules, _all_modules)
+        return Names(members, modules, self._labels(self._parameters, Module.named_parameters))
+
+    def adopt(self, theirs: Names) -> bool:
+        """Take over the sender's order. Return True if that has moved anything.
+
+        A newcomer may have built its model from a saved config, which has its keys sorted.
+        """
+        moved = [
+            _sort(table, theirs.members.get(path, "").split("."), type(one).__name__)
+            for path, one in self._named(_all_modules)
+            for table in _tables(one)
+        ]
+        moved.append(self._arrange(self._modules, _all_modules, theirs.modules))
+        moved.append(self._arrange(self._parameters, Module.named_parameters, theirs.parameters))
+        if any(moved):
+            self._first = [list(table) for _, table in self._movable()]
+        return any(moved)
+
+    def _named(self, named: Named) -> list[tuple[str, Any]]:
+        return [pair for at, model in enumerate(self._models) for pair in named(model, str(at))]
+
+    def _labels(self, items: list[Any], named: Named) -> list[str]:
+        """An item that the script has taken out of its model has no name."""
+        names = {id(one): name for name, one in reversed(self._named(named))}
+        return [names.get(id(one), "") for one in items]
+
+    def _arrange(self, items: list[Any], named: Named, wanted: list[str]) -> bool:
+        own = self._labels(items, named)
+        if own == wanted or "" in own or Counter(own) != Counter(wanted):
+            return False
+        items[:] = map(dict(pairs(own, items)).__getitem__, wanted)
+        return True
+
+
+def _all_modules(model: Module, prefix: str) -> Iterable[tuple[str, Any]]:
+    found: Iterable[tuple[str, Any]] = model.named_modules(prefix=prefix)
+    return found
+
+
+def _tables(module: Module) -> tuple[Any, ...]:
+    """TorchScript's are no dicts, and have only `items`."""
+    return module._parameters, module._buffers, module._modules
+
+
+def _sort(table: Any, wanted: list[str], owner: str) -> bool:
+    places = {name: at for at, name in enumerate(wanted)}
+    own = [name for name, _ in table.items() if name in places]
+    if own == (names := sorted(own, key=places.__getitem__)):
+        return False
+    if not isinstance(table, dict):
+        raise TypeError(
+            f"this rank's {owner} has its members in the order {own}, and that of the rank with "
+            f"the state in the order {names}. Build the model in the same way in every process"
+        )
+    table.update({name: table.pop(name) for name in names})
+    return True

@@ -1,0 +1,108 @@
+"""A newcomer takes over the sender's order, or is refused."""
+
+import copy
+from collections.abc import Sequence
+
+import pytest
+import torch
+import torch._dynamo  # The first optimizer would import it, which sets a variable.
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from torch import nn
+from torch.nn.utils import prune
+
+from rdzv.torch.inprocess.checks.builds import build_of, check_build
+from rdzv.torch.inprocess.state.packing import is_equal
+from rdzv.torch.inprocess.state.parts import Parts
+from tests.unit.client.torch.inprocess.alone import init_alone
+
+pytestmark = pytest.mark.torch
+
+
+def heads(names: Sequence[str]) -> nn.ModuleDict:
+    """The layers `a` and `c` share a weight."""
+    model = nn.ModuleDict({name: nn.BatchNorm1d(2) for name in names})
+    model["c"].weight = model["a"].weight
+    return model
+
+
+def parts_of(model: nn.Module) -> Parts:
+    return Parts([model, torch.optim.AdamW(model.parameters())])
+
+
+def step(parts: Parts) -> None:
+    """Each name has a gradient of its own."""
+    for name, weight in parts.modules[0].named_parameters():
+        weight.grad = torch.full_like(weight, sum(name.encode()))
+    parts.optimizers[0].step()
+
+
+def assert_follows(new: Parts, running: Parts) -> None:
+    new.load_weights(copy.deepcopy(running.capture().weights))
+    for parts in (new, running):
+        step(parts)
+    assert list(new.modules[0].state_dict()) == list(running.modules[0].state_dict())
+    assert all(map(is_equal, new.capture().weights, running.capture().weights))
+
+
+@settings(max_examples=36, deadline=None)
+@given(st.permutations("abc"), st.permutations("abc"))
+def test_s39_a_newcomer_follows_in_whatever_order_it_was_built(
+    theirs: list[str], own: list[str]
+) -> None:
+    model = heads(theirs)
+    running, new = parts_of(model), parts_of(heads(own))
+    model["b"].eval().bias.requires_grad_(False)
+    step(running)
+    assert_follows(new, running)
+    assert [name for name, one in new.modules[0].named_children() if not one.training] == ["b"]
+
+
+@pytest.mark.parametrize("removed", [False, True])
+def test_s39_a_newcomer_may_have_pruned_its_model_before_the_loop(removed: bool) -> None:
+    def pruned(model: nn.Module) -> nn.Module:
+        prune.l1_unstructured(model, "weight", 0.5)
+        if removed:
+            prune.remove(model, "weight")
+        return model
+
+    running = parts_of(nn.Linear(2, 2))
+    step(running)
+    pruned(running.modules[0])
+    assert_follows(parts_of(pruned(nn.Linear(2, 2))), running)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_s39_a_traced_model_cannot_follow_and_is_refused() -> None:
+    def traced(names: str) -> Parts:
+        model = nn.Sequential()
+        for name in names:
+            model.add_module(name, nn.Linear(1, 1))
+        return parts_of(torch.jit.trace(model, torch.ones(1)))
+
+    traced("ab").load_weights(traced("ab").capture().weights)
+    with pytest.raises(TypeError, match=r"in the order \['b', 'a'\]"):
+        traced("ba").load_weights(traced("ab").capture().weights)
+
+
+def test_s39_another_order_is_refused_only_under_a_ddp_that_keeps_its_reducer() -> None:
+    theirs, new = build_of(parts_of(heads("abc"))), parts_of(heads("bac"))
+    check_build(new, theirs, rebuilt=True)
+    init_alone()
+    try:
+        wrapper = nn.parallel.DistributedDataParallel(new.modules[0])
+        check_build(new, theirs, rebuilt=False)
+        check_build(new, build_of(new), rebuilt=True)
+        with pytest.raises(ValueError, match="in another order"):
+            check_build(new, theirs, rebuilt=True)
+        del wrapper
+    finally:
+        torch.distributed.destroy_process_group()
+
+
+def test_a_module_dict_that_returns_to_its_order_is_named(caplog: pytest.LogCaptureFixture) -> None:
+    model = nn.ModuleDict({name: nn.Linear(1, 1) for name in "ab"})
+    parts = Parts([model, torch.optim.SGD(model.parameters())])
+    model["a"] = model.pop("a")
+    parts.capture()
+    assert "order in which it was built: a, b" in caplog.text
