@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn import Module
 
+from rdzv.torch.inprocess.state.packing import is_sharded
 from rdzv.torch.inprocess.state.state_dicts import pairs
 
 log = logging.getLogger("rdzv")
@@ -36,7 +37,11 @@ class Order:
         self, models: list[Module], modules: list[Module], parameters: list[torch.nn.Parameter]
     ) -> None:
         self._models, self._modules, self._parameters = models, modules, parameters
+        self._note()
+
+    def _note(self) -> None:
         self._first = [list(table) for _, table in self._movable()]
+        self._first_names = self._labels(self._parameters, Module.named_parameters)
 
     def _movable(self) -> Iterator[tuple[Module, dict[str, Any]]]:
         for one in self._modules:
@@ -55,6 +60,14 @@ class Order:
                         "forward pass follows another, keep that as a list in a dict of the state",
                         ", ".join(names),
                     )
+
+    def follow_replacements(self, optimized: set[torch.Tensor]) -> None:
+        """`load_state_dict(assign=True)` makes new parameters. FSDP2 swaps its own only briefly."""
+        now = dict(self._named(Module.named_parameters))
+        in_use = {*now.values(), *optimized}
+        for at, (name, one) in enumerate(pairs(self._first_names, self._parameters)):
+            if one not in in_use and not is_sharded(one):
+                self._parameters[at] = now.get(name, one)
 
     def names(self) -> Names:
         members = {
@@ -77,7 +90,7 @@ class Order:
         moved.append(self._arrange(self._modules, _all_modules, theirs.modules))
         moved.append(self._arrange(self._parameters, Module.named_parameters, theirs.parameters))
         if any(moved):
-            self._first = [list(table) for _, table in self._movable()]
+            self._note()
         return any(moved)
 
     def _named(self, named: Named) -> list[tuple[str, Any]]:

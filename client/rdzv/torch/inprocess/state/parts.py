@@ -248,6 +248,7 @@ class Parts:
 
     def capture(self) -> Capture:
         self._order.restore()
+        self._order.follow_replacements(set(self._optimized()))
         weights = [read_state(one) for one in (*self.modules, *self.optimizers, *self._outer)]
         loose = self._loose()
         trains = [one.requires_grad for one in (*self.parameters, *loose)]

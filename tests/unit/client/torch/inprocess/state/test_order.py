@@ -72,6 +72,24 @@ def test_s39_a_newcomer_may_have_pruned_its_model_before_the_loop(removed: bool)
     assert_follows(parts_of(pruned(nn.Linear(2, 2))), running)
 
 
+@pytest.mark.parametrize("trained", [False, True])
+def test_s39_a_newcomer_follows_a_layer_that_was_loaded_with_assign(trained: bool) -> None:
+    def build() -> tuple[nn.Module, Parts]:
+        model = nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1))
+        return model[0], Parts(
+            [model, torch.optim.SGD((model if trained else model[1]).parameters())]
+        )
+
+    (layer, running), (new_layer, new) = build(), build()
+    layer.load_state_dict(nn.Linear(1, 1).bfloat16().state_dict(), assign=True)
+    if trained:
+        running.param_groups()[0]["params"][:2] = layer.parameters()
+    layer.requires_grad_(trained)
+    new.load_weights(running.capture().weights)
+    forms = {(one.dtype, one.requires_grad) for one in new_layer.parameters()}
+    assert forms == {(torch.bfloat16, trained)}
+
+
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_s39_a_traced_model_cannot_follow_and_is_refused() -> None:
     def traced(names: str) -> Parts:
