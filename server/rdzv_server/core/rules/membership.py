@@ -533,6 +533,7 @@ def _park(
     missing.note_allocation(run, member, ask.allocation)
     if ask.last is None:
         refused_nodes.admitted(tables, session)
+    refused_nodes.authenticated(tables, session)
     session.park(request_id, msg.Join)
     roster.recount(run, member)
     tables.touch(run)

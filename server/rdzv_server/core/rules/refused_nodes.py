@@ -74,8 +74,12 @@ def note(tables: Tables, node: HelloNode | Session, peer: str, error: Error) -> 
 
 
 def admitted(tables: Tables, session: Session) -> None:
-    for table in (tables.refused, tables.strangers):
-        table.remove(session.run_id, label(session))
+    tables.refused.remove(session.run_id, label(session))
+
+
+def authenticated(tables: Tables, session: Session) -> None:
+    """A running node may have been refused too, if its token was removed by mistake."""
+    tables.strangers.remove(session.run_id, label(session))
 
 
 def of_run(tables: Tables, run_id: str) -> list[RefusedNode]:
