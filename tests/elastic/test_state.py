@@ -99,6 +99,7 @@ def test_s39_stages_keep_their_state_if_they_have_made_the_same_iterations(
 
 
 def test_workers_that_are_not_elastic_share_only_the_weights_of_replicas(cluster: Cluster) -> None:
+    need_sharding()
     node = Job(cluster, "1", nproc=2, conf={"elastic": "no"}).add("meshes:unseeded_replicas")
     succeed([node])
     assert {one["rank"]: one["weight"] for one in node.events("replica")} == {0: 0, 1: 0}
