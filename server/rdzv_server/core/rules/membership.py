@@ -290,7 +290,7 @@ def _check_open(tables: Tables, run: Run, session: Session, ask: msg.Join) -> No
     if ask.launch is not None and _is_of_closed_job(run, session, ask):
         raise Refused(
             ErrorCode.RUN_CLOSED,
-            f"this node's job in run {run.id!r} was closed, and the run has been reopened",
+            f"this node's job in run {run.id!r} was closed, but the run takes new jobs again",
             "Start the job again if it should go on.",
         )
 

@@ -4,9 +4,8 @@ A state dict goes by name, but DDP and the optimizers go by position. If two ran
 orders, they would add the gradients of different weights, and nothing would fail.
 """
 
-import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import torch
@@ -14,8 +13,6 @@ from torch.nn import Module
 
 from rdzv.torch.inprocess.state.packing import is_sharded
 from rdzv.torch.inprocess.state.state_dicts import pairs
-
-log = logging.getLogger("rdzv")
 
 Named = Callable[[Module, str], Iterable[tuple[str, Any]]]
 """Lists the parameters or the modules of a model, with a prefix before each name."""
@@ -37,29 +34,7 @@ class Order:
         self, models: list[Module], modules: list[Module], parameters: list[torch.nn.Parameter]
     ) -> None:
         self._models, self._modules, self._parameters = models, modules, parameters
-        self._note()
-
-    def _note(self) -> None:
-        self._first = [list(table) for _, table in self._movable()]
-        self._first_names = self._labels(self._parameters, Module.named_parameters)
-
-    def _movable(self) -> Iterator[tuple[Module, dict[str, Any]]]:
-        for one in self._modules:
-            for table in _tables(one):
-                is_the_model = table is one._modules and isinstance(one, torch.nn.Sequential)
-                yield one, table if isinstance(table, dict) and not is_the_model else {}
-
-    def restore(self) -> None:
-        """Return to the first order. `prune.remove` registers a weight again, behind the bias."""
-        for (module, table), names in pairs(list(self._movable()), self._first):
-            if list(table) != names and table.keys() == set(names):
-                table.update({name: table.pop(name) for name in names})
-                if table is module._modules and isinstance(module, torch.nn.ModuleDict):
-                    log.warning(
-                        "rdzv: a ModuleDict returns to the order in which it was built: %s. If the "
-                        "forward pass follows another, keep that as a list in a dict of the state",
-                        ", ".join(names),
-                    )
+        self._first_names = self._labels(parameters, Module.named_parameters)
 
     def follow_replacements(self, optimized: set[torch.Tensor]) -> None:
         """`load_state_dict(assign=True)` makes new parameters. FSDP2 swaps its own only briefly."""
@@ -80,7 +55,8 @@ class Order:
     def adopt(self, theirs: Names) -> bool:
         """Take over the sender's order. Return True if that has moved anything.
 
-        A newcomer may have built its model from a saved config, which has its keys sorted.
+        `prune.remove` registers a weight again, behind the bias. And a newcomer may have built its
+        model from a saved config, which has its keys sorted.
         """
         moved = [
             _sort(table, theirs.members.get(path, "").split("."), type(one).__name__)
@@ -90,7 +66,7 @@ class Order:
         moved.append(self._arrange(self._modules, _all_modules, theirs.modules))
         moved.append(self._arrange(self._parameters, Module.named_parameters, theirs.parameters))
         if any(moved):
-            self._note()
+            self._first_names = self._labels(self._parameters, Module.named_parameters)
         return any(moved)
 
     def _named(self, named: Named) -> list[tuple[str, Any]]:

@@ -247,7 +247,6 @@ class Parts:
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big")
 
     def capture(self) -> Capture:
-        self._order.restore()
         self._order.follow_replacements(set(self._optimized()))
         weights = [read_state(one) for one in (*self.modules, *self.optimizers, *self._outer)]
         loose = self._loose()

@@ -118,9 +118,9 @@ def test_s39_another_order_is_refused_only_under_a_ddp_that_keeps_its_reducer() 
         torch.distributed.destroy_process_group()
 
 
-def test_a_module_dict_that_returns_to_its_order_is_named(caplog: pytest.LogCaptureFixture) -> None:
-    model = nn.ModuleDict({name: nn.Linear(1, 1) for name in "ab"})
-    parts = Parts([model, torch.optim.SGD(model.parameters())])
+def test_s39_an_order_that_the_loop_has_changed_stays_and_reaches_a_newcomer() -> None:
+    model, new_model = heads("abc"), heads("abc")
+    running = parts_of(model)
     model["a"] = model.pop("a")
-    parts.capture()
-    assert "order in which it was built: a, b" in caplog.text
+    assert_follows(parts_of(new_model), running)
+    assert list(model) == list(new_model) == list("bca")
