@@ -1106,6 +1106,8 @@ class ServerStatus(Reply, frozen=True, kw_only=True):
     """Up to 8 nodes that were refused for runs without members."""
     cut_off_ms: Ms = 0
     """For how long the server has blamed its own network, because it hears no node."""
+    reload_failing: bool = False
+    """A changed file of tokens, certificates or the like is not in force."""
 
 
 class ListRuns(Request, frozen=True, kw_only=True):

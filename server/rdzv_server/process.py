@@ -239,6 +239,7 @@ class Term:
         identity = server.tables.identity
         if stored is not None and isinstance(stored.store, SqliteStore):
             server.damaged = stored.store.damaged.is_set
+        server.reload_failing = self._reloader.failing
         self._server, server.redirector = server, self._redirector
         self._connect_metrics()
         tls = self._process.access.tls

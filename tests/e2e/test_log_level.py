@@ -7,6 +7,7 @@ import pytest
 from tests.kit.checkup import page
 from tests.kit.cluster import Cluster
 from tests.kit.server import refusal
+from tests.kit.wait import TIMEOUT_S, until
 from tests.ports import free_port
 
 
@@ -44,9 +45,11 @@ def test_sighup_applies_a_valid_level_and_ignores_others(cluster: Cluster, tmp_p
     assert "the previous value stays in force" in line
     assert server.run("levels") is not None, "it keeps serving"
     assert "rdzv_reload_failing 1.0" in page(server, "/metrics")
+    until(lambda: "RELOAD:" in server.rdzv("status").stdout, TIMEOUT_S, "the status warns")
 
     path.unlink()
     assert "was=warning now=info" in server.reload("log_level")
+    until(lambda: "RELOAD:" not in server.rdzv("status").stdout, TIMEOUT_S, "the warning ends")
     assert not node.events("ended")
 
 

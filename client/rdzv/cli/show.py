@@ -30,6 +30,8 @@ STORE_LOST = (
 RANKS_SHOWN_MAX = 16
 """More ranks and ranges would not fit on one line."""
 
+RELOAD_FAILING = "the server cannot use a changed file, so its next start may fail"
+
 CUT_OFF_ADVICE = "check its network, its firewall, and whether it refuses the nodes' tokens"
 
 
@@ -83,6 +85,8 @@ def problems(status: msg.ServerStatus) -> list[str]:
     if status.log_lost or status.log_trouble:
         now = f"cannot be written: {status.log_trouble}" if status.log_trouble else "works again"
         lines.append(f"LOG: {count(status.log_lost, 'line')} lost; the server's stderr {now}")
+    if status.reload_failing:
+        lines.append(f"RELOAD: {RELOAD_FAILING}; see `reload_failed` in its log")
     if status.starved:
         lines.append(f"STARVED: {status.starved}")
     if status.cut_off_ms:

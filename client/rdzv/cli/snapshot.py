@@ -22,7 +22,7 @@ COMPARED_PAGES_MAX = 32
 
 _STATES = {"participant": "running", "joining": "waiting", "suspect": "disconnected"}
 _COUNTERS = ("runs", "sessions", "connections", "denied", "stalls", "stalled_ms", "log_lost")
-_TROUBLES = ("read_only", "log_trouble", "starved", "damaged", "cut_off_ms")
+_TROUBLES = ("read_only", "log_trouble", "starved", "damaged", "cut_off_ms", "reload_failing")
 
 
 class RunSnapshot(msgspec.Struct):

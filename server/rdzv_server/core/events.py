@@ -88,6 +88,7 @@ class ProcessHealth(Struct, frozen=True):
     log_trouble: str = ""
     starved: str = ""
     damaged: bool = False
+    reload_failing: bool = False
 
 
 class AcceptBacklog(Struct, frozen=True):

@@ -127,6 +127,7 @@ class Server:
         self.tables.settings = dataclasses.replace(self.tables.settings, connections_max=room)
 
         self.damaged: Callable[[], bool] = lambda: False
+        self.reload_failing: Callable[[], bool] = lambda: False
         """Tests if the database needs a repair."""
         self.out_of_reach: Callable[[], None] = lambda: None
         """Is called in every tick while another server should try to serve the nodes."""
@@ -391,7 +392,11 @@ class Server:
         self._starvation.check(now)
         self._crowds.flush(now)
         health = events.ProcessHealth(
-            log.lost(), log.trouble(), self._starvation.warning, self.damaged()
+            log.lost(),
+            log.trouble(),
+            self._starvation.warning,
+            self.damaged(),
+            self.reload_failing(),
         )
         if health != self.tables.health:
             self.handle(health)

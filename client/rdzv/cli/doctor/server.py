@@ -156,6 +156,9 @@ def _check_health(status: ServerStatus) -> Iterator[Finding]:
         yield Finding("nodes", "warning", show.cut_off(status), fix)
     if status.starved:
         yield Finding("CPU", "warning", status.starved)
+    if status.reload_failing:
+        fix = "Look for `reload_failed` in its log, and mend the file that it names."
+        yield Finding("reload", "warning", show.RELOAD_FAILING, fix)
     if status.log_trouble:
         text = f"the server cannot write its log: {status.log_trouble}"
         yield Finding("log", "warning", text, "Check the file or the reader behind its stderr.")

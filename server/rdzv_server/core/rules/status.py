@@ -61,6 +61,7 @@ def server_status(tables: Tables, grant: Grant) -> msg.ServerStatus:
         log_trouble=tables.health.log_trouble,
         starved=tables.health.starved,
         damaged=tables.health.damaged,
+        reload_failing=tables.health.reload_failing,
         cut_off_ms=_ms(silence.cut_off_s(tables)),
         now_ms=tables.clock.wall_ms(tables.t),
         refused=refused_nodes.without_run(tables, grant),

@@ -132,7 +132,7 @@ def test_the_document_has_every_key_even_where_nothing_is_known() -> None:
     data = json.loads(document("host:29500", empty, 0.0, 1, [(bare, [nobody], None)]))
     assert set(data) == {"server", "runs"}
     assert set(data["server"]) == {
-        "damaged", "now_ms", "cut_off_ms",
+        "damaged", "reload_failing", "now_ms", "cut_off_ms",
         "server", "protocol", "instance", "epoch", "state", "uptime_ms", "stalls", "stalled_ms",
         "connections", "sessions", "runs", "denied", "read_only", "leader", "address", "round_trip_ms",
         "protocol_min", "protocol_spoken", "log_lost", "log_trouble", "starved", "refused", "problems",

@@ -24,6 +24,7 @@ from tests.unit.client.fake_server import FakeServer
         ({"state": "memory"}, {}, ("state", "warning")),
         ({"read_only": "the disk is full"}, {}, ("state", "failed")),
         ({"damaged": True}, {}, ("state", "failed")),
+        ({"reload_failing": True}, {}, ("reload", "warning")),
         ({"log_trouble": "broken pipe"}, {}, ("log", "warning")),
     ],
 )
