@@ -27,7 +27,7 @@ class Names(NamedTuple):
     parameters: list[str]
 
 
-class Order:
+class ModelOrder:
     """Sorts the models, and the two lists by whose positions the ranks refer to their pieces."""
 
     def __init__(

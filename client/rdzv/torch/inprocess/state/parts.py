@@ -26,7 +26,7 @@ from rdzv.torch.inprocess.state.layouts import (
     saved_buffers,
     unsaved_floats,
 )
-from rdzv.torch.inprocess.state.order import Names, Order
+from rdzv.torch.inprocess.state.order import ModelOrder, Names
 from rdzv.torch.inprocess.state.packing import Packed, is_equal, is_sharded, layout_of, pack, unpack
 from rdzv.torch.inprocess.state.state_dicts import (
     keeping_groups,
@@ -134,7 +134,7 @@ class Parts:
             one.reshard()  # After a forward pass, the root has weights that no optimizer knows.
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
-        self._order = Order(self.modules, inner, self.parameters)
+        self._order = ModelOrder(self.modules, inner, self.parameters)
         self.freezing = Freezing(self.parameters, self.optimizers)
         reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
         self.freezing.reduced = {at for at, one in enumerate(self.parameters) if one in reduced}
