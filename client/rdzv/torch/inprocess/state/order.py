@@ -1,109 +1,75 @@
-"""Keeps the order of a model's tensors and modules equal on all ranks.
+"""Finds a model's parameters and modules by name, on a rank that has them in another order.
 
-A state dict goes by name, but DDP and the optimizers go by position. If two ranks had different
-orders, they would add the gradients of different weights, and nothing would fail.
+The ranks refer to them by their positions in two lists, as an optimizer's state does.
 """
 
-from collections import Counter
-from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from collections import defaultdict, deque
+from collections.abc import Callable, Container
+from typing import Any, Generic, TypeVar
 
-import torch
 from torch.nn import Module
 
 from rdzv.torch.inprocess.state.packing import is_sharded
 from rdzv.torch.inprocess.state.state_dicts import pairs
 
-Named = Callable[[Module, str], Iterable[tuple[str, Any]]]
-"""Lists the parameters or the modules of a model, with a prefix before each name."""
+T = TypeVar("T")
 
 
-class Names(NamedTuple):
-    """One rank's order."""
+def named_modules(models: list[Module]) -> list[tuple[str, Module]]:
+    """Each path begins with the number of its model. A shared module has several."""
+    return [
+        pair
+        for at, model in enumerate(models)
+        for pair in model.named_modules(prefix=str(at), remove_duplicate=False)
+    ]
 
-    members: dict[str, str]
-    """The parameters, buffers and children of each module, with dots between them."""
-    modules: list[str]
-    parameters: list[str]
+
+def named_parameters(models: list[Module]) -> list[tuple[str, Any]]:
+    return [
+        (f"{path}.{name}", one)
+        for path, module in named_modules(models)
+        for name, one in module._parameters.items()
+        if one is not None
+    ]
 
 
-class ModelOrder:
-    """Sorts the models, and the two lists by whose positions the ranks refer to their pieces."""
+class NamedList(Generic[T]):
+    """Changes a list of `items` in place. `find` lists those that the models have now."""
 
-    def __init__(
-        self, models: list[Module], modules: list[Module], parameters: list[torch.nn.Parameter]
-    ) -> None:
-        self._models, self._modules, self._parameters = models, modules, parameters
-        self._first_names = self._labels(parameters, Module.named_parameters)
+    def __init__(self, items: list[T], find: Callable[[], list[tuple[str, T]]]) -> None:
+        self._items, self._find = items, find
+        self._known = self._names(find())
 
-    def follow_replacements(self, optimized: set[torch.Tensor]) -> None:
-        """`load_state_dict(assign=True)` makes new parameters. FSDP2 swaps its own only briefly."""
-        now = dict(self._named(Module.named_parameters))
-        in_use = {*now.values(), *optimized}
-        for at, (name, one) in enumerate(pairs(self._first_names, self._parameters)):
-            if one not in in_use and not is_sharded(one):
-                self._parameters[at] = now.get(name, one)
+    def _names(self, found: list[tuple[str, T]]) -> list[str]:
+        """A tied weight must have the same name in any order."""
+        names = {id(one): name for name, one in sorted(found, key=lambda x: x[0], reverse=True)}
+        return [names.get(id(one), "") for one in self._items]
 
-    def names(self) -> Names:
-        members = {
-            path: ".".join(name for table in _tables(one) for name, _ in table.items())
-            for path, one in self._named(_all_modules)
-        }
-        modules = self._labels(self._modules, _all_modules)
-        return Names(members, modules, self._labels(self._parameters, Module.named_parameters))
+    def refresh(self, in_use: Container[T] = ()) -> list[str]:
+        """Follow replacements, as by `load_state_dict(assign=True)`, and return the names.
 
-    def adopt(self, theirs: Names) -> bool:
-        """Take over the sender's order. Return True if that has moved anything.
-
-        `prune.remove` registers a weight again, behind the bias. And a newcomer may have built its
-        model from a saved config, which has its keys sorted.
+        FSDP2 swaps its parameters only briefly.
         """
-        moved = [
-            _sort(table, theirs.members.get(path, "").split("."), type(one).__name__)
-            for path, one in self._named(_all_modules)
-            for table in _tables(one)
-        ]
-        moved.append(self._arrange(self._modules, _all_modules, theirs.modules))
-        moved.append(self._arrange(self._parameters, Module.named_parameters, theirs.parameters))
-        if any(moved):
-            self._first_names = self._labels(self._parameters, Module.named_parameters)
-        return any(moved)
+        found = self._find()
+        now, names = dict(found), self._names(found)
+        for at, (name, one) in enumerate(pairs(self._known, self._items)):
+            if names[at] or one in in_use or is_sharded(one):
+                self._known[at] = names[at] or name
+            else:
+                self._items[at] = now.get(name, one)
+        return list(self._known)
 
-    def _named(self, named: Named) -> list[tuple[str, Any]]:
-        return [pair for at, model in enumerate(self._models) for pair in named(model, str(at))]
+    def arrange(self, wanted: list[str]) -> bool:
+        """Move the items to the sender's positions, and return True if any has moved.
 
-    def _labels(self, items: list[Any], named: Named) -> list[str]:
-        """An item that the script has taken out of its model has no name."""
-        names = {id(one): name for name, one in reversed(self._named(named))}
-        return [names.get(id(one), "") for one in items]
-
-    def _arrange(self, items: list[Any], named: Named, wanted: list[str]) -> bool:
-        own = self._labels(items, named)
-        if own == wanted or "" in own or Counter(own) != Counter(wanted):
-            return False
-        items[:] = map(dict(pairs(own, items)).__getitem__, wanted)
-        return True
-
-
-def _all_modules(model: Module, prefix: str) -> Iterable[tuple[str, Any]]:
-    found: Iterable[tuple[str, Any]] = model.named_modules(prefix=prefix)
-    return found
-
-
-def _tables(module: Module) -> tuple[Any, ...]:
-    """TorchScript's are no dicts, and have only `items`."""
-    return module._parameters, module._buffers, module._modules
-
-
-def _sort(table: Any, wanted: list[str], owner: str) -> bool:
-    places = {name: at for at, name in enumerate(wanted)}
-    own = [name for name, _ in table.items() if name in places]
-    if own == (names := sorted(own, key=places.__getitem__)):
-        return False
-    if not isinstance(table, dict):
-        raise TypeError(
-            f"this rank's {owner} has its members in the order {own}, and that of the rank with "
-            f"the state in the order {names}. Build the model in the same way in every process"
-        )
-    table.update({name: table.pop(name) for name in names})
-    return True
+        Those that it has under other names fill the gaps.
+        """
+        places: defaultdict[str, deque[int]] = defaultdict(deque)
+        for at, (name, _) in enumerate(pairs(self._known, wanted)):
+            places[name].append(at)
+        matched = [places[name].popleft() if places[name] else None for name in wanted]
+        others = iter(sorted(at for left in places.values() for at in left))
+        order = [next(others) if at is None else at for at in matched]
+        self._items[:] = [self._items[at] for at in order]
+        self._known = [self._known[at] for at in order]
+        return order != sorted(order)

@@ -6,6 +6,7 @@ import hashlib
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -26,7 +27,7 @@ from rdzv.torch.inprocess.state.layouts import (
     saved_buffers,
     unsaved_floats,
 )
-from rdzv.torch.inprocess.state.order import ModelOrder, Names
+from rdzv.torch.inprocess.state.order import NamedList, named_modules, named_parameters
 from rdzv.torch.inprocess.state.packing import Packed, is_equal, is_sharded, layout_of, pack, unpack
 from rdzv.torch.inprocess.state.state_dicts import (
     keeping_groups,
@@ -54,7 +55,7 @@ class Capture(NamedTuple):
     shard: int
     weights: list[Packed]
     """The modules and optimizers. They are equal on ranks with the same shard and step, except for
-    the last entry. That describes the gradients and caches too, which each rank fills for itself.
+    the last entry. It has the names, and describes the gradients and caches of this very rank.
     """
     rest: list[Packed]
     """Learning rates, counters and the like. A rank can be interrupted before it updates them."""
@@ -134,7 +135,8 @@ class Parts:
             one.reshard()  # After a forward pass, the root has weights that no optimizer knows.
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
-        self._order = ModelOrder(self.modules, inner, self.parameters)
+        self._named_modules = NamedList(inner, partial(named_modules, self.modules))
+        self._named_parameters = NamedList(self.parameters, partial(named_parameters, self.modules))
         self.freezing = Freezing(self.parameters, self.optimizers)
         reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
         self.freezing.reduced = {at for at, one in enumerate(self.parameters) if one in reduced}
@@ -247,7 +249,7 @@ class Parts:
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7], "big")
 
     def capture(self) -> Capture:
-        self._order.follow_replacements(set(self._optimized()))
+        names = self._named_modules.refresh(), self._named_parameters.refresh({*self._optimized()})
         weights = [read_state(one) for one in (*self.modules, *self.optimizers, *self._outer)]
         loose = self._loose()
         trains = [one.requires_grad for one in (*self.parameters, *loose)]
@@ -261,7 +263,7 @@ class Parts:
         weights.append(pack((loose, trains, brief, reduced, modes, *forms), "parameters"))
         gradients = layouts([one.grad for one in self.weights()])
         caches = buffer_types(self.all_modules, unsaved_floats)
-        weights.append(pack((gradients, caches, *self._order.names()), "caches"))
+        weights.append(pack((gradients, caches, *names), "caches"))
         rest = [self._settings.capture(), self._dicts.capture(self._others)]
         rest.append(pack(self.gradients.present(), "gradients"))
         rest += map(read_state, self.objects)
@@ -295,8 +297,9 @@ class Parts:
         loose, trains, brief, reduced, modes, places, wanted, types = unpack(
             parameters, self.examples, to_gpu=False
         )
-        gradients, caches, *names = unpack(unsaved, {}, to_gpu=False)
-        if self._order.adopt(Names(*names)):
+        gradients, caches, module_names, names = unpack(unsaved, {}, to_gpu=False)
+        self._named_modules.arrange(module_names)
+        if self._named_parameters.arrange(names):
             self.freezing = Freezing(self.parameters, self.optimizers)
         self._adopt_places(places)
         differs = wanted != layouts(self.weights())  # The search for DDP objects is slow.

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
-from rdzv.torch.inprocess.checks.builds import Build, build_of, check_build
+from rdzv.torch.inprocess.checks.builds import Build, build_of, match_build
 from rdzv.torch.inprocess.checks.forgotten import load_in_place
 from rdzv.torch.inprocess.checks.origin import Origin, check_origin, own_origin
 from rdzv.torch.inprocess.state.packing import Courier, Packed, is_equal, pack, unpack
@@ -308,13 +308,15 @@ class TrainingState:
         by_hand = any(one.by_hand for one in offers)
         if not by_hand:  # A stage has its own settings and averages.
             sources = [mine := min(sources)]
-        about = pack(self._origin, "origin"), pack(build_of(parts), "build")
+        own_build = build_of(parts)
+        about = pack(self._origin, "origin"), pack(own_build, "build")
         *rest, origin, build = self._broadcast([*rest, *about], sources, mine)
         if (found := Origin(*unpack(origin, {}, to_gpu=False))) != self._origin:
             check_origin(self._own, found)
             self._origin = found
         if not by_hand or offers[mine].needs == offers[me].needs:  # It may build another stage now.
-            check_build(parts, Build(*unpack(build, {}, to_gpu=False)), rebuilt=self._rebuilt)
+            their_build = Build(*unpack(build, {}, to_gpu=False))
+            match_build(parts, own_build, their_build, rebuilt=self._rebuilt)
         if handover.version == BUILT:
             self._compare_built(parts, handover, mine, rest)
         self._as_built &= self.version == handover.version and not rebuilt

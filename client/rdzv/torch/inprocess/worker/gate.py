@@ -38,7 +38,7 @@ from rdzv.torch.inprocess.worker.outer import (
     callers_of_step,
     wraps,
 )
-from rdzv.torch.inprocess.worker.undo import Buffers, Modes, has_torn
+from rdzv.torch.inprocess.worker.undo import Buffers, Modes, Types, has_torn
 from rdzv.torch.logs import NameWarning
 
 log = logging.getLogger("rdzv")
@@ -171,6 +171,7 @@ class StepGate:
         self._parts, self._shard_groups = parts, parts.shard_groups()
         self._modes = Modes(parts)
         self._buffers = Buffers(parts.trained_modules(), self._modes.witness)
+        self._types = Types(parts, self._modes.witness)
         enter_early = functools.partial(self._enter, early=True)
         self._outer = OuterSteps(parts.optimizers, self._modes.witness, self._habits, enter_early)
         self._not_called = list(parts.optimizers)
@@ -252,7 +253,14 @@ class StepGate:
                 "`finally` block. If they are meant to stay, call train() there"
             )
             steps = None
-        elif swapped:
+        elif evaluated and self._types.changed:
+            self._types.roll_back()
+            log.warning(
+                "rdzv: the world ended during an evaluation in another dtype. The model is "
+                "converted back, but its weights may stay rounded, so evaluate a copy. If the "
+                "dtype is meant to stay, call train() in a `finally` block"
+            )
+        elif swapped or (steps and self._types.changed):
             log.warning(
                 "rdzv: the weights have changed since the last step, and training goes on with "
                 "them. If they were only swapped in, swap them back in a `finally` block"
@@ -472,6 +480,7 @@ class StepGate:
             if self._mark.passed():
                 self.check()  # The step itself communicated. If this raises, the step is torn.
         self._modes.note_step()
+        self._types.note_step()
         if self._depth == 1:
             self._parts.freezing.note_step(optimizer)
             self._outer.note_inner_step()

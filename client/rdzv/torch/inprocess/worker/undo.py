@@ -7,6 +7,14 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 
+from rdzv.torch.inprocess.state.layouts import (
+    adopt_buffer_types,
+    adopt_layout,
+    buffer_types,
+    layouts,
+    saved_buffers,
+    unsaved_floats,
+)
 from rdzv.torch.inprocess.state.parts import (
     STATISTICS,
     Parts,
@@ -62,9 +70,6 @@ class Witness:
         if now.shape != self.sample.shape:
             return False
         return not (_same(now, self.sample.to(now)) | (now == 0)).all()  # Pruning is no swap.
-
-    def converted(self) -> bool:
-        return self.sample.numel() > 0 and self.weight.dtype != self.sample.dtype
 
 
 class Buffers:
@@ -165,9 +170,37 @@ class Modes:
         """Return True if other weights, such as an average, were put in after the last step."""
         if self._between is not None and not _same(*self._between).all():
             return False  # This script changes the weights after each step, as clipping does.
-        # Before its first step, a script may still be converting the model that it has built.
-        converted = self._between is not None and self.witness.converted()
-        return not self._wraps_step and (converted or self.witness.changed())
+        return not self._wraps_step and self.witness.changed()
+
+
+class Types:
+    """The model's dtypes as of the last step. A script may convert it for an evaluation."""
+
+    def __init__(self, parts: Parts, witness: Witness) -> None:
+        self._parts, self._witness, self._first = parts, witness, witness.weight.dtype
+        self._note()
+
+    def _note(self) -> None:
+        self._dtype, modules = self._witness.weight.dtype, self._parts.all_modules
+        self._layouts = layouts(self._parts.parameters)
+        self._buffers = {one: buffer_types(modules, one) for one in (saved_buffers, unsaved_floats)}
+
+    @property
+    def changed(self) -> bool:
+        """The type that the world began with is fine too. A script may step in a wider one."""
+        return self._witness.weight.dtype not in (self._dtype, self._first)
+
+    def note_step(self) -> None:
+        if self._witness.weight.dtype != self._dtype:
+            self._note()
+
+    def roll_back(self) -> None:
+        for weight, layout in zip(self._parts.parameters, self._layouts, strict=True):
+            if layout is not None and layout[0] != weight.dtype:
+                adopt_layout(weight, layout)
+                adopt_layout(weight.grad, layout)
+        for kind, types in self._buffers.items():
+            adopt_buffer_types(self._parts.all_modules, kind, types)
 
 
 def _same(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:

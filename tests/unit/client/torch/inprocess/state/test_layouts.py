@@ -10,6 +10,7 @@ import torch._dynamo  # The first optimizer would import it, which sets a variab
 from torch import nn
 from torch.nn.utils import parametrizations, parametrize, prune
 
+from rdzv.torch.inprocess.checks.builds import build_of, match_build
 from rdzv.torch.inprocess.state.packing import is_equal
 from rdzv.torch.inprocess.state.parts import Parts
 from tests.unit.client.torch.inprocess.alone import init_alone
@@ -91,6 +92,7 @@ def test_s39_a_newcomer_has_its_tensors_in_the_same_order_and_layout(
     if passed_again:  # As to `world.restore`.
         running = Parts(running.given)
         running.load_weights(sent, rebuilt=True)
+    match_build(new, build_of(new), build_of(running), rebuilt=passed_again)
     new.load_weights(sent)
     assert bucket(new_model) == bucket(model)
     assert all(map(is_equal, new.capture().weights[:-1], running.capture().weights[:-1]))

@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Sequence
+from typing import Any
 
 import pytest
 import torch
@@ -9,9 +10,10 @@ import torch._dynamo  # The first optimizer would import it, which sets a variab
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.nn.utils import prune
 
-from rdzv.torch.inprocess.checks.builds import build_of, check_build
+from rdzv.torch.inprocess.checks.builds import build_of, match_build
 from rdzv.torch.inprocess.state.packing import is_equal
 from rdzv.torch.inprocess.state.parts import Parts
 from tests.unit.client.torch.inprocess.alone import init_alone
@@ -19,11 +21,17 @@ from tests.unit.client.torch.inprocess.alone import init_alone
 pytestmark = pytest.mark.torch
 
 
-def heads(names: Sequence[str]) -> nn.ModuleDict:
+def heads(names: Sequence[str], kind: type[nn.Module] = nn.Module) -> Any:
     """The layers `a` and `c` share a weight."""
-    model = nn.ModuleDict({name: nn.BatchNorm1d(2) for name in names})
-    model["c"].weight = model["a"].weight
+    model: Any = kind()
+    for name in names:
+        model.add_module(name, nn.BatchNorm1d(2))
+    model.c.weight = model.a.weight
     return model
+
+
+def match(new: Parts, running: Parts, *, rebuilt: bool = False) -> None:
+    match_build(new, build_of(new), build_of(running), rebuilt=rebuilt)
 
 
 def parts_of(model: nn.Module) -> Parts:
@@ -38,6 +46,7 @@ def step(parts: Parts) -> None:
 
 
 def assert_follows(new: Parts, running: Parts) -> None:
+    match(new, running)
     new.load_weights(copy.deepcopy(running.capture().weights))
     for parts in (new, running):
         step(parts)
@@ -52,7 +61,7 @@ def test_s39_a_newcomer_follows_in_whatever_order_it_was_built(
 ) -> None:
     model = heads(theirs)
     running, new = parts_of(model), parts_of(heads(own))
-    model["b"].eval().bias.requires_grad_(False)
+    model.b.eval().bias.requires_grad_(False)
     step(running)
     assert_follows(new, running)
     assert [name for name, one in new.modules[0].named_children() if not one.training] == ["b"]
@@ -98,29 +107,59 @@ def test_s39_a_traced_model_cannot_follow_and_is_refused() -> None:
             model.add_module(name, nn.Linear(1, 1))
         return parts_of(torch.jit.trace(model, torch.ones(1)))
 
+    match(traced("ab"), traced("ab"))
     traced("ab").load_weights(traced("ab").capture().weights)
-    with pytest.raises(TypeError, match=r"in the order \['b', 'a'\]"):
-        traced("ba").load_weights(traced("ab").capture().weights)
+    with pytest.raises(ValueError, match=r"in the order \['b', 'a'\]"):
+        match(traced("ba"), traced("ab"))
 
 
-def test_s39_another_order_is_refused_only_under_a_ddp_that_keeps_its_reducer() -> None:
-    theirs, new = build_of(parts_of(heads("abc"))), parts_of(heads("bac"))
-    check_build(new, theirs, rebuilt=True)
+def test_s39_another_order_is_refused_under_a_ddp_that_keeps_its_reducer() -> None:
+    running, new = parts_of(heads("abc")), parts_of(heads("bac"))
     init_alone()
     try:
         wrapper = nn.parallel.DistributedDataParallel(new.modules[0])
-        check_build(new, theirs, rebuilt=False)
-        check_build(new, build_of(new), rebuilt=True)
-        with pytest.raises(ValueError, match="in another order"):
-            check_build(new, theirs, rebuilt=True)
+        match(new, new, rebuilt=True)
+        with pytest.raises(ValueError, match="in the same order"):
+            match(new, running, rebuilt=True)
+        match(new, running)
         del wrapper
     finally:
         torch.distributed.destroy_process_group()
 
 
-def test_s39_an_order_that_the_loop_has_changed_stays_and_reaches_a_newcomer() -> None:
-    model, new_model = heads("abc"), heads("abc")
-    running = parts_of(model)
-    model["a"] = model.pop("a")
-    assert_follows(parts_of(new_model), running)
-    assert list(model) == list(new_model) == list("bca")
+@pytest.mark.parametrize("kind", [nn.ModuleDict, nn.Sequential])
+def test_s39_a_trained_container_in_another_order_is_refused(kind: type[nn.Module]) -> None:
+    """The script may pair its children with a list that would not be sorted along."""
+    with pytest.raises(ValueError, match=f"{kind.__name__} has its members in the order"):
+        match(parts_of(heads("bac", kind)), parts_of(heads("abc", kind)))
+
+
+def test_s39_a_container_outside_the_training_keeps_its_order_and_gets_its_state_by_name() -> None:
+    def build(names: str) -> Parts:
+        student = nn.Linear(1, 1)
+        return Parts([heads(names, nn.ModuleDict), student, torch.optim.SGD(student.parameters())])
+
+    running, new = build("abc"), build("cba")
+    running.modules[0].get_submodule("a").eval().get_parameter("bias").requires_grad_(False)
+    match(new, running)
+    new.load_weights(running.capture().weights)
+    found = [
+        (one.training, one.get_parameter("bias").requires_grad) for one in new.modules[0].children()
+    ]
+    assert found == [(True, True), (True, True), (False, False)]
+
+
+def test_shards_may_have_members_of_their_own() -> None:
+    match(*(parts_of(nn.ModuleDict({name: nn.Linear(1, 1)})) for name in "ab"), rebuilt=True)
+
+
+@pytest.mark.parametrize("own", ["abc", "cba"])
+def test_s39_a_newcomer_follows_a_module_that_was_replaced_or_wrapped(own: str) -> None:
+    model, new_model = heads("abc"), heads(own)
+    running, new = parts_of(model), parts_of(new_model)
+    model.a = copy.deepcopy(model.a).eval()
+    model.a.weight = model.c.weight
+    model.a.bias = running.parameters[1]
+    model.b = checkpoint_wrapper(model.b)
+    new.load_weights(running.capture().weights)
+    assert [name for name, one in new_model.named_children() if not one.training] == ["a"]

@@ -89,7 +89,7 @@ def test_s39_new_objects_count_as_rebuilt_after_a_load_too(monkeypatch: pytest.M
     model = torch.nn.Linear(1, 1)
     parts = Parts((model, torch.optim.SGD(model.parameters())))
     monkeypatch.setattr(exchange, "dist", Mock(get_rank=lambda: 1, get_world_size=lambda: 2))
-    monkeypatch.setattr(exchange, "check_build", check := Mock())
+    monkeypatch.setattr(exchange, "match_build", check := Mock())
     monkeypatch.setattr(parts, "load_weights", load := Mock())
     sent, about = parts.capture(), [pack(one, "") for one in (own_origin(), build_of(parts))]
     courier = Mock(gather=lambda row: [list(row)] * 2)

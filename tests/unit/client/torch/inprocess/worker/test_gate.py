@@ -414,13 +414,28 @@ def test_other_weights_outside_an_evaluation_are_kept_with_a_warning(
 
 
 @pytest.mark.parametrize("stepped", [False, True])
-def test_s39_a_model_that_is_converted_for_an_evaluation_counts_as_swapped(
-    one: Guarded, stepped: bool
+def test_s39_a_model_that_is_converted_for_an_evaluation_gets_its_types_back(
+    one: Guarded, stepped: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     one.begin()
     train(one, "01" * stepped)
+    before = [value.dtype for value in one.model.state_dict().values()]
     one.model.eval().bfloat16()
-    assert (one.gate.roll_back() is None) == stepped
+    assert one.gate.roll_back() is not None
+    assert [value.dtype for value in one.model.state_dict().values()] == before
+    assert "converted back" in caplog.text
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_a_type_in_which_the_model_has_begun_or_stepped_stays(
+    one: Guarded, dtype: torch.dtype
+) -> None:
+    one.begin()
+    one.model.double().zero_grad()
+    one.optimizers[0].step()
+    one.model.eval().to(dtype)
+    assert one.gate.roll_back() is not None
+    assert one.model[0].weight.dtype is dtype
 
 
 def test_s38_an_optimizer_that_is_reset_with_its_constructor_stays_guarded(one: Guarded) -> None:
