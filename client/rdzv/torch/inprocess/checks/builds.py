@@ -61,9 +61,10 @@ def match_build(parts: Parts, own: Build, theirs: Build, *, rebuilt: bool) -> No
     fixed = {*filter(is_sharded, parts.parameters), *(in_buckets() if rebuilt else ())}
     for path, module in named_modules(parts.modules):
         wanted = theirs.members.get(path, "").split(".")
+        is_iterated = isinstance(module, CONTAINERS) and not path.endswith(".parametrizations")
         for table in _tables(module):
             names, in_order = _common(table, wanted)
-            is_container = table is module._modules and isinstance(module, CONTAINERS)
+            is_container = is_iterated and table is module._modules
             if names == in_order or (is_container and module not in trained):
                 continue
             if is_container or not isinstance(table, dict) or fixed & {*module.parameters()}:

@@ -57,7 +57,7 @@ class Caches:
 
     def share(self, parts: Parts, *, rebuilt: bool) -> None:
         """Fill a newcomer's buffers, and hide them from each DDP object. All ranks call it."""
-        self._modules, self._rebuilt = parts.all_modules, rebuilt
+        self._modules, self._rebuilt = list(parts.all_modules), rebuilt  # A capture changes it.
         self._compare_rebuilt()
         for module in self._modules:
             self._first.setdefault(module, _values(module))

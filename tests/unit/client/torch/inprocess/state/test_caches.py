@@ -51,3 +51,15 @@ def test_a_constant_that_changes_in_a_rebuilt_model_is_named_once(
         caches.share(Parts([model, torch.optim.SGD(model.parameters())]), rebuilt=True)
         caches.forget(stepped=True)
     assert [call.args[1] for call in log.warning.call_args_list] == named
+
+
+def test_a_module_may_be_replaced_during_a_world(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rdzv.torch.inprocess.state.caches.dist", Mock())
+    model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.ReLU())
+    caches = Caches(Mock(gather=lambda row: [row]))
+    parts = Parts([model, torch.optim.SGD(model.parameters())])
+    caches.share(parts, rebuilt=True)
+    model[1] = torch.nn.Tanh()
+    parts.capture()
+    caches.forget(stepped=True)
+    assert parts.all_modules[-1] is model[1]

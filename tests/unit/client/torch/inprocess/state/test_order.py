@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
-from torch.nn.utils import prune
+from torch.nn.utils import parametrize, prune
 
 from rdzv.torch.inprocess.checks.builds import build_of, match_build
 from rdzv.torch.inprocess.state.packing import is_equal
@@ -147,6 +147,16 @@ def test_s39_a_container_outside_the_training_keeps_its_order_and_gets_its_state
         (one.training, one.get_parameter("bias").requires_grad) for one in new.modules[0].children()
     ]
     assert found == [(True, True), (True, True), (False, False)]
+
+
+def test_the_container_of_torchs_parametrizations_may_be_sorted() -> None:
+    def build(*names: str) -> Parts:
+        model = nn.Linear(2, 2)
+        for name in names:
+            parametrize.register_parametrization(model, name, nn.Identity())
+        return parts_of(model)
+
+    assert_follows(build("bias", "weight"), build("weight", "bias"))
 
 
 def test_shards_may_have_members_of_their_own() -> None:
