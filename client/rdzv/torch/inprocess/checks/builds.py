@@ -6,14 +6,11 @@ those, they would abort each other, or add the gradients of different weights wi
 
 from typing import Any, NamedTuple
 
-from torch.nn import Module, ModuleDict, ModuleList, Sequential
+from torch.nn import Module
 
 from rdzv.torch.inprocess.state.order import named_modules
 from rdzv.torch.inprocess.state.packing import is_sharded
 from rdzv.torch.inprocess.state.parts import Parts, fully_sharded, in_buckets
-
-CONTAINERS = (ModuleDict, ModuleList, Sequential)
-"""A script iterates over these, and may pair their children with lists of its own."""
 
 
 class Build(NamedTuple):
@@ -23,14 +20,22 @@ class Build(NamedTuple):
     """Those of the sharded weights and of their gradients, in words."""
     members: dict[str, str]
     """The parameters, buffers and children of each module, with dots between them."""
+    children: dict[str, str]
+    """The children that each module had when the script passed it."""
 
 
 def build_of(parts: Parts) -> Build:
     members = {
         path: ".".join(name for table in _tables(one) for name, _ in table.items())
-        for path, one in named_modules(parts.modules)
+        for path, one in _by_path(parts).items()
     }
-    return Build(_sharded_types(parts), members)
+    return Build(_sharded_types(parts), members, dict(parts.as_passed.values()))
+
+
+def _by_path(parts: Parts) -> dict[str, Module]:
+    """The loop may have wrapped a module, which a newcomer still has at its first path."""
+    now = named_modules(parts.modules)
+    return dict(now) | {parts.as_passed[one][0]: one for _, one in now if one in parts.as_passed}
 
 
 def _sharded_types(parts: Parts) -> str:
@@ -47,7 +52,8 @@ def _sharded_types(parts: Parts) -> str:
 def match_build(parts: Parts, own: Build, theirs: Build, *, rebuilt: bool) -> None:
     """Take over the other rank's order, or raise if that is not safe.
 
-    `prune.remove`, for example, registers a weight again behind the bias.
+    `prune.remove`, for example, registers a weight again behind the bias. But children that were
+    built in another order must stay so, because the script may pair them with a list of its own.
     """
     if own.types != theirs.types:
         raise ValueError(
@@ -59,15 +65,15 @@ def match_build(parts: Parts, own: Build, theirs: Build, *, rebuilt: bool) -> No
     trained = {one for model in parts.trained_modules() for one in model.modules()}
     # Objects that are not rebuilt get a new reducer.
     fixed = {*filter(is_sharded, parts.parameters), *(in_buckets() if rebuilt else ())}
-    for path, module in named_modules(parts.modules):
-        wanted = theirs.members.get(path, "").split(".")
-        is_iterated = isinstance(module, CONTAINERS) and not path.endswith(".parametrizations")
+    for path, module in _by_path(parts).items():
+        first, wanted = own.children.get(path, "").split("."), theirs.members.get(path, "")
+        built, built_in_order = _common(first, theirs.children.get(path, ""))
         for table in _tables(module):
-            names, in_order = _common(table, wanted)
-            is_container = is_iterated and table is module._modules
-            if names == in_order or (is_container and module not in trained):
+            names, in_order = _common([name for name, _ in table.items()], wanted)
+            must_stay = table is module._modules and built != built_in_order
+            if names == in_order or (must_stay and module not in trained):
                 continue
-            if is_container or not isinstance(table, dict) or fixed & {*module.parameters()}:
+            if must_stay or not isinstance(table, dict) or fixed & {*module.parameters()}:
                 raise ValueError(
                     f"this rank's {type(module).__name__} has its members in the order {names}, "
                     f"and that of the rank with the state in the order {in_order}. The ranks would "
@@ -82,8 +88,8 @@ def _tables(module: Module) -> tuple[Any, ...]:
     return module._parameters, module._buffers, module._modules
 
 
-def _common(table: Any, wanted: list[str]) -> tuple[list[str], list[str]]:
+def _common(own: list[str], theirs: str) -> tuple[list[str], list[str]]:
     """Return the names that both ranks have, in this rank's order and in the other's."""
-    places = {name: at for at, name in enumerate(wanted)}
-    names = [name for name, _ in table.items() if name in places]
+    places = {name: at for at, name in enumerate(theirs.split("."))}
+    names = [name for name in own if name in places]
     return names, sorted(names, key=places.__getitem__)

@@ -67,6 +67,11 @@ def saved_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
 
 def unsaved_floats(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     """Return its other buffers that `model.bfloat16()` would convert, such as a rotary table."""
-    own = module.named_buffers(recurse=False, remove_duplicate=False)
+    own = ((name, one) for name, one in module._buffers.items() if one is not None)
     unsaved = module._non_persistent_buffers_set
     return {name: one for name, one in own if name in unsaved and one.is_floating_point()}
+
+
+def floats(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    saved = {name: one for name, one in saved_buffers(module).items() if one.is_floating_point()}
+    return saved | unsaved_floats(module)

@@ -6,6 +6,7 @@ The ranks refer to them by their positions in two lists, as an optimizer's state
 from collections import defaultdict, deque
 from collections.abc import Callable, Container
 from typing import Any, Generic, TypeVar
+from weakref import WeakKeyDictionary
 
 from torch.nn import Module
 
@@ -31,6 +32,14 @@ def named_parameters(models: list[Module]) -> list[tuple[str, Any]]:
         for name, one in module._parameters.items()
         if one is not None
     ]
+
+
+def paths_and_children(models: list[Module]) -> WeakKeyDictionary[Module, tuple[str, str]]:
+    """Return each module's path, and the names of its children with dots between them."""
+    by_path = sorted(named_modules(models), key=lambda pair: pair[0])
+    return WeakKeyDictionary(
+        (one, (path, ".".join(name for name, _ in one._modules.items()))) for path, one in by_path
+    )
 
 
 class NamedList(Generic[T]):

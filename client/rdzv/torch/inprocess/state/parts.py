@@ -27,7 +27,12 @@ from rdzv.torch.inprocess.state.layouts import (
     saved_buffers,
     unsaved_floats,
 )
-from rdzv.torch.inprocess.state.order import NamedList, named_modules, named_parameters
+from rdzv.torch.inprocess.state.order import (
+    NamedList,
+    named_modules,
+    named_parameters,
+    paths_and_children,
+)
 from rdzv.torch.inprocess.state.packing import Packed, is_equal, is_sharded, layout_of, pack, unpack
 from rdzv.torch.inprocess.state.state_dicts import (
     keeping_groups,
@@ -135,6 +140,7 @@ class Parts:
             one.reshard()  # After a forward pass, the root has weights that no optimizer knows.
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
+        self.as_passed = paths_and_children(self.modules)
         self._named_modules = NamedList(inner, partial(named_modules, self.modules))
         self._named_parameters = NamedList(self.parameters, partial(named_parameters, self.modules))
         self.freezing = Freezing(self.parameters, self.optimizers)

@@ -11,9 +11,8 @@ from rdzv.torch.inprocess.state.layouts import (
     adopt_buffer_types,
     adopt_layout,
     buffer_types,
+    floats,
     layouts,
-    saved_buffers,
-    unsaved_floats,
 )
 from rdzv.torch.inprocess.state.parts import (
     STATISTICS,
@@ -181,9 +180,9 @@ class Types:
         self._note()
 
     def _note(self) -> None:
-        self._dtype, modules = self._witness.weight.dtype, self._parts.all_modules
+        self._dtype = self._witness.weight.dtype
         self._layouts = layouts(self._parts.parameters)
-        self._buffers = {one: buffer_types(modules, one) for one in (saved_buffers, unsaved_floats)}
+        self._buffers = buffer_types(self._parts.all_modules, floats)
 
     @property
     def changed(self) -> bool:
@@ -199,8 +198,7 @@ class Types:
             if layout is not None and layout[0] != weight.dtype:
                 adopt_layout(weight, layout)
                 adopt_layout(weight.grad, layout)
-        for kind, types in self._buffers.items():
-            adopt_buffer_types(self._parts.all_modules, kind, types)
+        adopt_buffer_types(self._parts.all_modules, floats, self._buffers)
 
 
 def _same(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:

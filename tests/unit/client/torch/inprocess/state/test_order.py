@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
-from torch.nn.utils import parametrize, prune
+from torch.nn.utils import prune
 
 from rdzv.torch.inprocess.checks.builds import build_of, match_build
 from rdzv.torch.inprocess.state.packing import is_equal
@@ -56,11 +56,13 @@ def assert_follows(new: Parts, running: Parts) -> None:
 
 @settings(max_examples=36, deadline=None)
 @given(st.permutations("abc"), st.permutations("abc"))
-def test_s39_a_newcomer_follows_in_whatever_order_it_was_built(
+def test_s39_a_newcomer_follows_in_whatever_order_a_loop_has_left_its_model(
     theirs: list[str], own: list[str]
 ) -> None:
-    model = heads(theirs)
-    running, new = parts_of(model), parts_of(heads(own))
+    model, new_model = heads("abc", nn.ModuleDict), heads("abc", nn.ModuleDict)
+    running, new = parts_of(model), parts_of(new_model)
+    for one, names in (model, theirs), (new_model, own):
+        one.update({name: one.pop(name) for name in names})
     model.b.eval().bias.requires_grad_(False)
     step(running)
     assert_follows(new, running)
@@ -114,7 +116,9 @@ def test_s39_a_traced_model_cannot_follow_and_is_refused() -> None:
 
 
 def test_s39_another_order_is_refused_under_a_ddp_that_keeps_its_reducer() -> None:
-    running, new = parts_of(heads("abc")), parts_of(heads("bac"))
+    model = heads("abc")
+    running, new = parts_of(model), parts_of(heads("abc"))
+    prune.remove(prune.identity(model.b, "weight"), "weight")
     init_alone()
     try:
         wrapper = nn.parallel.DistributedDataParallel(new.modules[0])
@@ -127,17 +131,19 @@ def test_s39_another_order_is_refused_under_a_ddp_that_keeps_its_reducer() -> No
         torch.distributed.destroy_process_group()
 
 
-@pytest.mark.parametrize("kind", [nn.ModuleDict, nn.Sequential])
-def test_s39_a_trained_container_in_another_order_is_refused(kind: type[nn.Module]) -> None:
+@pytest.mark.parametrize("kind", [nn.Module, nn.ModuleDict, nn.Sequential])
+def test_s39_a_trained_model_that_was_built_in_another_order_is_refused(
+    kind: type[nn.Module],
+) -> None:
     """The script may pair its children with a list that would not be sorted along."""
     with pytest.raises(ValueError, match=f"{kind.__name__} has its members in the order"):
         match(parts_of(heads("bac", kind)), parts_of(heads("abc", kind)))
 
 
-def test_s39_a_container_outside_the_training_keeps_its_order_and_gets_its_state_by_name() -> None:
+def test_s39_a_model_outside_the_training_keeps_its_order_and_gets_its_state_by_name() -> None:
     def build(names: str) -> Parts:
         student = nn.Linear(1, 1)
-        return Parts([heads(names, nn.ModuleDict), student, torch.optim.SGD(student.parameters())])
+        return Parts([heads(names), student, torch.optim.SGD(student.parameters())])
 
     running, new = build("abc"), build("cba")
     running.modules[0].get_submodule("a").eval().get_parameter("bias").requires_grad_(False)
@@ -149,14 +155,12 @@ def test_s39_a_container_outside_the_training_keeps_its_order_and_gets_its_state
     assert found == [(True, True), (True, True), (False, False)]
 
 
-def test_the_container_of_torchs_parametrizations_may_be_sorted() -> None:
-    def build(*names: str) -> Parts:
-        model = nn.Linear(2, 2)
-        for name in names:
-            parametrize.register_parametrization(model, name, nn.Identity())
-        return parts_of(model)
-
-    assert_follows(build("bias", "weight"), build("weight", "bias"))
+def test_s39_a_weight_is_sorted_inside_a_module_that_the_loop_has_wrapped() -> None:
+    model, new_model = heads("abc"), heads("abc")
+    running, new = parts_of(model), parts_of(new_model)
+    model.b = checkpoint_wrapper(prune.remove(prune.identity(model.b, "weight"), "weight"))
+    match(new, running)
+    assert list(new_model.b.state_dict())[:2] == ["bias", "weight"]
 
 
 def test_shards_may_have_members_of_their_own() -> None:

@@ -79,7 +79,7 @@ FORMATS[9] = FORMATS[8] | {
     "calls": "gather 2, gather 6, send [5, 0, 0, 0], send [0, 0, 0, 0, 0], "
     "gather 1, gather 3, send [1]",
     "at the start": "gather 2, gather 6, send [5, 0, 0, 0], send [0, 0, 0, 0, 0], gather 3",
-    "fields": [*FORMATS[8]["fields"], "types members"],
+    "fields": [*FORMATS[8]["fields"], "types members children"],
     "caches": (
         [None, None],
         [{"table": torch.float32}],

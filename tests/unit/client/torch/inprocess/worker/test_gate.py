@@ -417,7 +417,11 @@ def test_other_weights_outside_an_evaluation_are_kept_with_a_warning(
 def test_s39_a_model_that_is_converted_for_an_evaluation_gets_its_types_back(
     one: Guarded, stepped: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
+    one.model.register_buffer("average", torch.tensor(0))
     one.begin()
+    one.model.register_buffer(
+        "average", torch.tensor(0.5, dtype=torch.bfloat16)
+    )  # Not an int again.
     train(one, "01" * stepped)
     before = [value.dtype for value in one.model.state_dict().values()]
     one.model.eval().bfloat16()
