@@ -21,7 +21,7 @@ class Build(NamedTuple):
     members: dict[str, str]
     """The parameters, buffers and children of each module, with dots between them."""
     children: dict[str, str]
-    """The children that each module had when the script passed it."""
+    """The children that each module had when the script first passed it."""
 
 
 def build_of(parts: Parts) -> Build:

@@ -15,6 +15,9 @@ from rdzv.torch.inprocess.state.state_dicts import pairs
 
 T = TypeVar("T")
 
+_FIRST_CHILDREN = WeakKeyDictionary[Module, str]()
+"""A script may pass the same model to `world.restore` again, after its loop has changed it."""
+
 
 def named_modules(models: list[Module]) -> list[tuple[str, Module]]:
     """Each path begins with the number of its model. A shared module has several."""
@@ -35,11 +38,12 @@ def named_parameters(models: list[Module]) -> list[tuple[str, Any]]:
 
 
 def paths_and_children(models: list[Module]) -> WeakKeyDictionary[Module, tuple[str, str]]:
-    """Return each module's path, and the names of its children with dots between them."""
-    by_path = sorted(named_modules(models), key=lambda pair: pair[0])
-    return WeakKeyDictionary(
-        (one, (path, ".".join(name for name, _ in one._modules.items()))) for path, one in by_path
-    )
+    """Return each module's path, and the names of its first children with dots between them."""
+    found = WeakKeyDictionary[Module, tuple[str, str]]()
+    for path, one in sorted(named_modules(models), key=lambda pair: pair[0]):
+        children = ".".join(name for name, _ in one._modules.items())
+        found[one] = path, _FIRST_CHILDREN.setdefault(one, children)
+    return found
 
 
 class NamedList(Generic[T]):

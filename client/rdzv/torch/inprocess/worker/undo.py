@@ -186,8 +186,14 @@ class Types:
 
     @property
     def changed(self) -> bool:
-        """The type that the world began with is fine too. A script may step in a wider one."""
-        return self._witness.weight.dtype not in (self._dtype, self._first)
+        """The type that the world began with is fine too, since a script may step in a wider one.
+
+        So is that of the optimizer's state, which shows that the conversion is meant to stay.
+        """
+        weight = self._witness.weight
+        state = (v for one in self._parts.optimizers for v in one.state.get(weight, {}).values())
+        moments = (one.dtype for one in state if isinstance(one, torch.Tensor) and one.dim())
+        return weight.dtype not in (self._dtype, self._first) and weight.dtype not in moments
 
     def note_step(self) -> None:
         if self._witness.weight.dtype != self._dtype:

@@ -442,6 +442,16 @@ def test_a_type_in_which_the_model_has_begun_or_stepped_stays(
     assert one.model[0].weight.dtype is dtype
 
 
+def test_a_type_that_the_optimizer_has_got_too_stays(one: Guarded) -> None:
+    one.begin()
+    train(one, "01")
+    one.model.eval().bfloat16()
+    for optimizer in one.optimizers:
+        optimizer.load_state_dict(optimizer.state_dict())
+    assert one.gate.roll_back() is not None
+    assert one.model[0].weight.dtype is torch.bfloat16
+
+
 def test_s38_an_optimizer_that_is_reset_with_its_constructor_stays_guarded(one: Guarded) -> None:
     for optimizer, layer in zip(one.optimizers, one.model, strict=True):
         torch.optim.AdamW.__init__(optimizer, layer.parameters(), fused=optimizer.defaults["fused"])
