@@ -127,8 +127,9 @@ class Server:
         self.tables.settings = dataclasses.replace(self.tables.settings, connections_max=room)
 
         self.damaged: Callable[[], bool] = lambda: False
-        self.reload_failing: Callable[[], bool] = lambda: False
         """Tests if the database needs a repair."""
+        self.reload_failing: Callable[[], bool] = lambda: False
+        """Tests if a changed file is not in force."""
         self.out_of_reach: Callable[[], None] = lambda: None
         """Is called in every tick while another server should try to serve the nodes."""
         self._timer, self._debts = Timer(self.core, self._tick), Debts()

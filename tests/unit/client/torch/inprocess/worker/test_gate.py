@@ -419,9 +419,8 @@ def test_s39_a_model_that_is_converted_for_an_evaluation_gets_its_types_back(
 ) -> None:
     one.model.register_buffer("average", torch.tensor(0))
     one.begin()
-    one.model.register_buffer(
-        "average", torch.tensor(0.5, dtype=torch.bfloat16)
-    )  # Not an int again.
+    # This buffer must not become an integer again.
+    one.model.register_buffer("average", torch.tensor(0.5, dtype=torch.bfloat16))
     train(one, "01" * stepped)
     before = [value.dtype for value in one.model.state_dict().values()]
     one.model.eval().bfloat16()
