@@ -31,9 +31,10 @@ def _layout(weight: torch.Tensor) -> Layout | None:
     can_train = (
         is_plain and not weight.is_nested and (weight.is_floating_point() or weight.is_complex())
     )
-    if can_train and weight.layout is torch.strided and in_memory_order(weight).is_contiguous():
-        return weight.dtype, list(weight.shape), list(weight.stride())
-    return None
+    if not can_train or weight.layout is not torch.strided:
+        return None
+    is_dense = weight.is_contiguous() or in_memory_order(weight).is_contiguous()  # A view is slow.
+    return (weight.dtype, list(weight.shape), list(weight.stride())) if is_dense else None
 
 
 def adopt_layout(tensor: torch.Tensor | None, theirs: Layout | None) -> None:
@@ -65,13 +66,13 @@ def saved_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     return {name: one for name, one in own if name not in module._non_persistent_buffers_set}
 
 
-def unsaved_floats(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Return its other buffers that `model.bfloat16()` would convert, such as a rotary table."""
-    own = ((name, one) for name, one in module._buffers.items() if one is not None)
-    unsaved = module._non_persistent_buffers_set
-    return {name: one for name, one in own if name in unsaved and one.is_floating_point()}
-
-
 def floats(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    saved = {name: one for name, one in saved_buffers(module).items() if one.is_floating_point()}
-    return saved | unsaved_floats(module)
+    """Return its buffers that `model.bfloat16()` would convert."""
+    own = module._buffers.items()
+    return {name: one for name, one in own if one is not None and one.is_floating_point()}
+
+
+def unsaved_floats(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return those of them that are not in its state dict, such as a rotary table."""
+    unsaved = module._non_persistent_buffers_set
+    return {name: one for name, one in floats(module).items() if name in unsaved}

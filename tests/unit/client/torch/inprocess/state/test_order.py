@@ -115,6 +115,16 @@ def test_s39_a_traced_model_cannot_follow_and_is_refused() -> None:
         match(traced("ba"), traced("ab"))
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_s39_a_traced_layer_with_its_weights_in_another_order_is_refused() -> None:
+    """An ordinary layer would be sorted, but TorchScript's tables cannot be."""
+    plain, pruned = nn.Linear(1, 1), nn.Linear(1, 1)
+    prune.remove(prune.identity(pruned, "weight"), "weight")
+    new, running = (parts_of(torch.jit.trace(one, torch.ones(1))) for one in (plain, pruned))
+    with pytest.raises(ValueError, match=r"in the order \['weight', 'bias'\]"):
+        match(new, running)
+
+
 def test_s39_another_order_is_refused_under_a_ddp_that_keeps_its_reducer() -> None:
     model = heads("abc")
     running, new = parts_of(model), parts_of(heads("abc"))
