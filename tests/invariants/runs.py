@@ -144,6 +144,7 @@ def _check_answers(tables: Tables, run: Run, generation: Generation) -> None:
 def check_last_call(tables: Tables, run: Run) -> None:
     """The last call starts when the minimum is met and is never extended (L1).
 
+    It stands still while the storage fails, because no world could be announced then.
     A run that waits for the port of its store is bounded by the join timeout instead.
     """
     policy = run.policy
@@ -158,7 +159,7 @@ def check_last_call(tables: Tables, run: Run) -> None:
         patience_s = max([patience_s, *(until - run.phase_at for until in run.saving.values())])
         if run.counts.warming and (run.trained_until or 0.0) > run.forming_at:
             patience_s = max(patience_s, REJOIN_S)
-    lasts_s = tables.t - run.phase_at
+    lasts_s = tables.t - run.phase_at - (tables.read_only_s - run.read_only_s)
     assert lasts_s <= patience_s + TICK_S, f"L1: the last call lasts {lasts_s:.1f} s"
 
 

@@ -260,6 +260,7 @@ def set_read_only(tables: Tables, reason: str) -> None:
     if reason:
         return
     tables.writable_at = tables.t
+    tables.was_read_only_s += tables.t - tables.read_only_at
     for session in tables.sessions.values():
         if session.heard_at >= session.stored_again_at:
             session.stored_again_at = tables.t

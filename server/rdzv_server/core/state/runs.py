@@ -297,6 +297,8 @@ class Run:
     """The awaited members that have no connection."""
     forming_at: float = 0.0
     min_met_at: float | None = None
+    read_only_s: float = 0.0
+    """The server's `read_only_s` when the minimum was met."""
     seen: dict[str, None] = field(default_factory=dict)
     """The node ids of the current job. A new one restarts the join timeout of the others."""
     renewed_at: float = 0.0

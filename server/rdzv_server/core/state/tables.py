@@ -159,6 +159,8 @@ class Tables:
     """The work that the deadlines of this tick have caused. See `CLEANED_UP_PER_STEP`."""
     read_only_at = writable_at = float("-inf")
     """The times at which the storage last failed, and last recovered."""
+    was_read_only_s = 0.0
+    """The sum of the failures that have ended."""
     thawing_until = 0.0
     """Until then, a connection that closes may be one that its client gave up during a stall."""
     crowded_until = 0.0
@@ -264,6 +266,11 @@ class Tables:
                 self.save("session", member.heirs[0].session.id)
 
     # --- sessions -------------------------------------------------------------------------------
+
+    @property
+    def read_only_s(self) -> float:
+        """For how long the storage has failed since the server started."""
+        return self.was_read_only_s + (self.t - self.read_only_at if self.read_only else 0.0)
 
     def next_session(self) -> int:
         """Return a session id that is unique in this epoch, even across restarts."""

@@ -653,3 +653,28 @@ def test_s28_a_join_does_not_time_out_while_the_server_refuses_the_other_nodes(l
     assert a.answer is None
     lab.advance(5)
     assert a.code is ErrorCode.JOIN_TIMEOUT
+
+
+@pytest.mark.parametrize("failing_s", [40, 200])
+def test_s28_a_survivor_that_could_not_be_told_keeps_its_place(lab: Lab, failing_s: int) -> None:
+    rules = policy(1, 2, join_timeout_s=100)
+    a, b = (lab.node(name, rules=rules, lease_s=600).join() for name in "ab")
+    lab.handle(StorageTrouble("the disk is full"))
+    b.join()
+    lab.advance(failing_s)
+    lab.handle(StorageTrouble(""))
+    lab.advance(limits.REJOIN_S - 1)
+    assert lab.run().number == 1
+    a.join()
+    assert worlds(a, b) == {2}
+
+
+def test_a_disk_that_hangs_again_and_again_only_slows_the_last_call(lab: Lab) -> None:
+    a = lab.node("a", rules=policy(1, 2, last_call_s=5), lease_s=600).join()
+    for _ in range(6):
+        assert a.answer is None
+        for reason in ("it hangs", ""):
+            lab.handle(StorageTrouble(reason))
+            lab.advance(3 if reason else 0.9)
+    lab.advance(1)
+    assert worlds(a) == {1}
