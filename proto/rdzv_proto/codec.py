@@ -236,6 +236,8 @@ class Codec:
             payload = envelope.payload
             message = bounds.load(payload, decoder.type) if stored else decoder.decode(payload)
         except _BAD_INPUT as error:
+            if stored and isinstance(error, MemoryError):  # The envelope has checked all lengths.
+                raise
             raise MalformedError(f"bad {op}: {error}", request_id) from None
         up = self._up.get(op)
         return request_id, message if up is None else up(message)

@@ -124,6 +124,11 @@ def command(**options: Any) -> None:
         _exit(serve(config))
     except (ListenError, AccessError, LevelError, StorageError) as error:
         _fail(str(error))
+    except MemoryError:  # The exit code is 1, because the next start may well succeed.
+        sys.exit(
+            "rdzv-server: out of memory; the stored state is kept. Raise the server's memory "
+            "limit. A start needs up to twice the size of that state"
+        )
     except LoopError as error:
         _fail(f"{error}: {_INSTALL}")
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rdzv_proto import PROTOCOL_VERSION, codec, limits
+from rdzv_proto import PROTOCOL_VERSION, bounds, codec, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.codec import (
     SUPPORTED,
@@ -416,3 +416,11 @@ def test_a_large_bad_request_is_not_read_twice(monkeypatch: pytest.MonkeyPatch) 
     with pytest.raises(MalformedError, match="missing required field"):
         codec.decode_request(pack(7, "kv_set", {"?": [[]] * codec.UNCHECKED_BYTES_MAX}))
     assert envelopes.call_count == 1
+
+
+def test_a_lack_of_memory_is_not_blamed_on_a_stored_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server would end all jobs to get rid of a bad record."""
+    tail = codec.encode_tail(msg.Done())
+    monkeypatch.setattr(bounds, "load", Mock(side_effect=MemoryError))
+    with pytest.raises(MemoryError):
+        codec.decode_tail(tail)

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -170,3 +171,10 @@ cli._exit(3)
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=20, check=False
     )
     assert (done.returncode, "cleanup" in done.stdout) == (3, thread == "other")
+
+
+def test_a_lack_of_memory_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rdzv_server.process.serve", Mock(side_effect=MemoryError))
+    result = CliRunner().invoke(command, [])
+    assert result.exit_code == 1
+    assert "out of memory; the stored state is kept" in result.output
