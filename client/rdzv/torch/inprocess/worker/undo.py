@@ -177,6 +177,7 @@ class Types:
 
     def __init__(self, parts: Parts, witness: Witness) -> None:
         self._parts, self._witness, self._first = parts, witness, witness.weight.dtype
+        self._of_moments = self._moments()
         self._note()
 
     def _note(self) -> None:
@@ -184,18 +185,22 @@ class Types:
         self._layouts = layouts(self._parts.parameters)
         self._buffers = buffer_types(self._parts.all_modules, floats)
 
+    def _moments(self) -> set[torch.dtype]:
+        states = (one.state.get(self._witness.weight, {}) for one in self._parts.optimizers)
+        values = (one for state in states if isinstance(state, dict) for one in state.values())
+        return {one.dtype for one in values if isinstance(one, torch.Tensor) and one.dim()}
+
     @property
     def changed(self) -> bool:
         """The type that the world began with is fine too, since a script may step in a wider one.
 
-        So is that of the optimizer's state, which shows that the conversion is meant to stay.
+        If the optimizer's state was converted along, the new type is meant to stay.
         """
-        weight = self._witness.weight
-        state = (v for one in self._parts.optimizers for v in one.state.get(weight, {}).values())
-        moments = (one.dtype for one in state if isinstance(one, torch.Tensor) and one.dim())
-        return weight.dtype not in (self._dtype, self._first) and weight.dtype not in moments
+        converted = self._moments() - self._of_moments
+        return self._witness.weight.dtype not in {self._dtype, self._first, *converted}
 
     def note_step(self) -> None:
+        self._of_moments = self._moments()
         if self._witness.weight.dtype != self._dtype:
             self._note()
 

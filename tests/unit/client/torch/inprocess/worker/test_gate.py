@@ -451,6 +451,24 @@ def test_a_type_that_the_optimizer_has_got_too_stays(one: Guarded) -> None:
     assert one.model[0].weight.dtype is torch.bfloat16
 
 
+def test_s39_an_evaluation_in_the_type_that_the_moments_always_had_is_undone(one: Guarded) -> None:
+    one.begin()
+    for optimizer, layer in zip(one.optimizers, one.model, strict=True):
+        optimizer.register_step_pre_hook(_adding_moment(layer.weight))
+    train(one, "01")
+    one.model.eval().bfloat16()
+    assert one.gate.roll_back() is not None
+    assert one.model[0].weight.dtype is torch.float32
+
+
+def _adding_moment(weight: torch.Tensor) -> Callable[..., None]:
+    def add(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if state := optimizer.state.get(weight):
+            state["narrow"] = weight.detach().bfloat16()
+
+    return add
+
+
 def test_s38_an_optimizer_that_is_reset_with_its_constructor_stays_guarded(one: Guarded) -> None:
     for optimizer, layer in zip(one.optimizers, one.model, strict=True):
         torch.optim.AdamW.__init__(optimizer, layer.parameters(), fused=optimizer.defaults["fused"])
