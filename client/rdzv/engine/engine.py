@@ -388,6 +388,8 @@ class Engine:
         else:
             self._wait(until - now)
             self._reports.tick(time.monotonic())
+            if self.session.connected_now and (warning := self._access.expiry_warning()):
+                self.log.log(logging.WARNING, "rdzv[%s] %s", self.run, warning)
 
     def _start_threads(self, now: float) -> float:
         """Start the threads that are due, and return when to look again."""

@@ -68,7 +68,8 @@ class ClientTls:
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
         self._stamp: object = None
-        self._expires_at: float | None = None
+        self.expires_at: float | None = None
+        """The Unix time at which this client's certificate expires, or an issuer's in its file."""
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._left_behind: dict[object, Handshake] = {}
         """An address gets no further handshake while its last one still takes a core."""
@@ -127,6 +128,9 @@ class ClientTls:
         ca = self._credentials.tls_ca or SYSTEM
         return "the system's trust store (tls_ca)" if ca == SYSTEM else f"{ca} (tls_ca)"
 
+    def has_expired(self) -> bool:
+        return self.expires_at is not None and self.expires_at < time.time()  # noqa: TID251 (a date)
+
     def reload(self) -> None:
         """Rebuild the context only if a file has changed. Loading a trust store is slow."""
         stamp = [_stamp(path) for path in self._files()]
@@ -142,10 +146,10 @@ class ClientTls:
             chain = certificates.read(Path(cert))
         except (OSError, ValueError):  # OpenSSL has accepted the file.
             return
-        fault = certificates.date_fault(chain, time.time(), self._expires_at)  # noqa: TID251 (a date)
+        fault = certificates.date_fault(chain, time.time(), self.expires_at)  # noqa: TID251 (a date)
         if fault and self._stamp is not None:
             raise ValueError(f"tls_cert {cert}: {fault}")
-        self._expires_at = certificates.first_expiry(chain)
+        self.expires_at = certificates.first_expiry(chain)
 
     def _files(self) -> list[str]:
         named = self._credentials

@@ -125,9 +125,13 @@ def _check_settings(target: Target, run: str) -> Iterator[Finding]:
         yield Finding("token file", "failed", str(error), fix)
     if credentials.tls:
         try:
-            tls.context(credentials)
+            expires_at = tls.ClientTls(credentials).expires_at
         except ValueError as error:
             yield Finding("TLS files", "failed", str(error), tls.ACTION)
+        else:
+            if expires_at is not None:
+                fix = "Renew it. Running jobs read the new file when they reconnect."
+                yield server.check_expiry("TLS files", "this node's", expires_at, fix)
 
 
 def _check_run(admin: Admin, run: str) -> Iterator[Finding]:

@@ -92,10 +92,17 @@ def _check_tls(sock: socket.socket, to: Endpoint, target: Target) -> Finding:
         return Finding("TLS", "failed", "the handshake got no answer", fix)
     except OSError as error:
         return Finding("TLS", "failed", transport.reason(error), tls.ACTION)
-    text = f"the server's certificate is valid until {until}"
-    if ssl.cert_time_to_seconds(until) - time.time_ns() / 1e9 < EXPIRY_DAYS * 86_400:
-        return Finding("TLS", "warning", text, "Renew it. The server reloads it without a restart.")
-    return Finding("TLS", "ok", text)
+    fix = "Renew it. The server reloads it without a restart."
+    return check_expiry("TLS", "the server's", ssl.cert_time_to_seconds(until), fix)
+
+
+def check_expiry(check: str, whose: str, expires_at: float, fix: str) -> Finding:
+    left_s = expires_at - time.time_ns() / 1e9
+    when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(expires_at))
+    text = f"{whose} certificate {'is' if left_s > 0 else 'was'} valid until {when}"
+    if left_s < EXPIRY_DAYS * 86_400:
+        return Finding(check, "warning", text, fix)
+    return Finding(check, "ok", text)
 
 
 def refusal(error: RdzvError) -> Finding:

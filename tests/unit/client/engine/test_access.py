@@ -92,3 +92,19 @@ def test_the_hint_depends_on_the_tls_settings(ca: Authority) -> None:
         "it closed", end
     )
     assert checked.hint("it has expired", CertificateError()) == "it has expired"
+
+
+@pytest.mark.parametrize("renewed", [False, True])
+def test_an_expired_certificate_is_reported_once_unless_its_file_was_renewed(
+    tmp_path: Path, renewed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv.engine.access.READ_S", TIMEOUT_S)
+    authority = Authority(tmp_path)
+    old, new = authority.client(valid=False), authority.client()
+    access = ClientAccess(old, WANTED)
+    assert not ClientAccess(new, WANTED).expiry_warning()
+    if renewed:
+        Path(new.tls_cert).replace(old.tls_cert)
+        Path(new.tls_key).replace(old.tls_key)
+    assert (f"{old.tls_cert} has expired" in access.expiry_warning()) is not renewed
+    assert not access.expiry_warning()

@@ -2,6 +2,7 @@
 
 import json
 import socket
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from rdzv.cli import commands
+from tests.unit.client.certificates import Authority
 from tests.unit.client.fake_server import FakeServer
 
 
@@ -66,3 +68,13 @@ def test_a_silent_handshake_may_be_a_matter_of_the_mtu() -> None:
     (row,) = (row for row in json.loads(result.output)["checks"] if row["result"] == "failed")
     assert row["check"] == "TLS"
     assert "MTU" in row["fix"]
+
+
+@pytest.mark.parametrize(("valid", "result"), [(True, "ok"), (False, "warning")])
+def test_the_date_of_the_nodes_own_certificate_is_checked(
+    tmp_path: Path, valid: bool, result: str
+) -> None:
+    cert, key = Authority(tmp_path).files("node", valid=valid)
+    line = f"--server 127.0.0.1:1 --tls-cert {cert} --tls-key {key} doctor -o json"
+    rows = json.loads(CliRunner().invoke(commands.command, line).output)["checks"]
+    assert [row["result"] for row in rows if row["check"] == "TLS files"] == [result]
