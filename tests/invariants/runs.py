@@ -159,7 +159,10 @@ def check_last_call(tables: Tables, run: Run) -> None:
         patience_s = max([patience_s, *(until - run.phase_at for until in run.saving.values())])
         if run.counts.warming and (run.trained_until or 0.0) > run.forming_at:
             patience_s = max(patience_s, REJOIN_S)
-    lasts_s = tables.t - run.phase_at - (tables.read_only_s - run.read_only_s)
+    assert run.min_met_at is not None, "a last call without a start"
+    moved_s = max(0.0, run.min_met_at - run.phase_at)
+    assert moved_s <= tables.read_only_s + TICK_S, f"L1: it was extended by {moved_s:.1f} s"
+    lasts_s = tables.t - run.phase_at - moved_s - (tables.read_only_s - run.read_only_s)
     assert lasts_s <= patience_s + TICK_S, f"L1: the last call lasts {lasts_s:.1f} s"
 
 

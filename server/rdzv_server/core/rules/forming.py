@@ -149,11 +149,10 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
     """Act on the quorum decision. Return when the current wait ends, if there is one."""
     policy = run.policy
     assert policy is not None, "a forming run without a policy"
+    _pause_waits(tables, run)
     _note_min(tables, run, policy)
-    if paused_s := last_call_paused_s(tables, run):  # The join timeout must not cut it short.
-        run.renewed_at = max(run.renewed_at, tables.t if tables.read_only else tables.writable_at)
     ends_at = _joins_end_at(run)
-    decision = decide(tables.t, roster.roster_of(run, tables.t, ends_at, paused_s), policy)
+    decision = decide(tables.t, roster.roster_of(run, tables.t, ends_at), policy)
     obstacle = "" if decision.participants is None else tcpstore.obstacle(tables, run)
     run.reason = obstacle or decision.reason
     if decision.participants is not None and not obstacle:
@@ -167,12 +166,11 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
         _refuse_late(tables, run, policy, obstacle)
         _note_min(tables, run, policy)
         ends_at = _joins_end_at(run)
-    retry_at = decision.retry_at
-    if retry_at is not None and tables.read_only:  # The pause may leave the same 1 ms each time.
-        retry_at = max(retry_at, tables.t + REQUEUE_S)
-    for at in (retry_at, tcpstore.retry_at(run) if obstacle else None):
+    for at in (decision.retry_at, tcpstore.retry_at(run) if obstacle else None):
         if at is not None:
             ends_at = min(ends_at, at)
+    if tables.read_only:  # A paused wait may have the same millisecond left each time.
+        ends_at = max(ends_at, tables.t + REQUEUE_S)
     return ends_at if run.joins else None
 
 
@@ -190,16 +188,22 @@ def _note_min(tables: Tables, run: Run, policy: Policy) -> None:
             run.min_met_at = None
             move(tables, run, Cause.MIN_UNMET)
     elif run.phase is Phase.FORMING:
-        run.min_met_at, run.read_only_s = tables.t, tables.read_only_s
+        run.min_met_at = tables.t
         move(tables, run, Cause.MIN_MET)
 
 
-def last_call_paused_s(tables: Tables, run: Run) -> float:
-    """While the storage fails, survivors cannot learn that their generation has ended.
+def _pause_waits(tables: Tables, run: Run) -> None:
+    """Stop the clocks of the last call and of the join timeout while the storage fails.
 
-    A world without them would lose their training state.
+    New nodes cannot come in then, and survivors cannot learn that their generation has ended.
     """
-    return 0.0 if run.min_met_at is None else tables.read_only_s - run.read_only_s
+    paused_s, run.read_only_s = tables.read_only_s - run.read_only_s, tables.read_only_s
+    if not paused_s:
+        return
+    if run.min_met_at is not None:
+        run.min_met_at += paused_s
+    if (first := next(iter(run.joins.values()), None)) is not None and first.join is not None:
+        run.renewed_at = min(tables.t, max(first.join.since, run.renewed_at) + paused_s)
 
 
 def _joins_end_at(run: Run) -> float:

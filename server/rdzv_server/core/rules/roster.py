@@ -208,7 +208,7 @@ def _all_overdue(run: Run, now: float) -> bool:
     return all(now - session.heard_at > session.lease_s / 2 for session in ready)
 
 
-def roster_of(run: Run, now: float, joins_end_at: float, paused_s: float) -> Roster:
+def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
     tally, spares, has_spares = run.counts, early_spares(run), bool(run.spares) and not run.formed
     enough = run.policy is not None and tally.ready >= run.policy.min_nodes
     missing = len(run.expected) - run.expected_ready
@@ -230,7 +230,7 @@ def roster_of(run: Run, now: float, joins_end_at: float, paused_s: float) -> Ros
             if m.kind in READY
         ],
         first=run.formed == 0,
-        min_met_at=None if run.min_met_at is None else run.min_met_at + paused_s,
+        min_met_at=run.min_met_at,
         joins_end_at=joins_end_at,
         expected_missing=missing if run.expected and enough else None,
         last=run.seats,

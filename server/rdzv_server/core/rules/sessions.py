@@ -18,6 +18,7 @@ from rdzv_server.core.rules import (
     keys,
     launches,
     leases,
+    refused_nodes,
     rights,
     saves,
     silence,
@@ -85,6 +86,8 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
         session.name, session.domain = hello.name, hello.domain
         tables.nodes[key] = session
     _attach(tables, session, connection, hello.attempt)
+    if session.member is not None:
+        refused_nodes.authenticated(tables, session)
     return _welcome(tables, session, hello.resume, resumed)
 
 

@@ -298,7 +298,7 @@ class Run:
     forming_at: float = 0.0
     min_met_at: float | None = None
     read_only_s: float = 0.0
-    """The server's `read_only_s` when the minimum was met."""
+    """The server's `read_only_s`, as far as this run's waits have allowed for it."""
     seen: dict[str, None] = field(default_factory=dict)
     """The node ids of the current job. A new one restarts the join timeout of the others."""
     renewed_at: float = 0.0

@@ -180,6 +180,15 @@ def test_a_running_node_whose_token_was_refused_is_shown_until_it_joins_again(la
     assert found(lab).refused == []
 
 
+def test_a_node_whose_token_was_refused_is_shown_until_it_resumes(lab: Lab) -> None:
+    node, _ = lab.world("a", "b")
+    node.lose()
+    lab.handle(AuthFailed(hello(RUN, "a"), "10.0.0.1", "wrong token"))
+    assert [row.node for row in found(lab).refused] == ["a"]
+    node.resume()
+    assert found(lab).refused == []
+
+
 def test_strangers_are_bounded_and_neither_evict_nor_address_real_nodes(lab: Lab) -> None:
     waiting = lab.node("a", rules=policy(3, join_timeout_s=1)).join()
     lab.node("b", rules=policy(2)).join()

@@ -678,3 +678,15 @@ def test_a_disk_that_hangs_again_and_again_only_slows_the_last_call(lab: Lab) ->
             lab.advance(3 if reason else 0.9)
     lab.advance(1)
     assert worlds(a) == {1}
+
+
+def test_s28_a_storage_failure_does_not_use_up_the_join_timeout(lab: Lab) -> None:
+    a = lab.node("a", rules=policy(2, join_timeout_s=60), lease_s=600).join()
+    lab.advance(20)
+    lab.handle(StorageTrouble("the disk is full"))
+    lab.advance(100)
+    lab.handle(StorageTrouble(""))
+    lab.advance(39)
+    assert a.answer is None
+    lab.advance(2)
+    assert a.code is ErrorCode.JOIN_TIMEOUT
