@@ -38,7 +38,7 @@ from rdzv.torch.inprocess.worker.outer import (
     callers_of_step,
     wraps,
 )
-from rdzv.torch.inprocess.worker.undo import Buffers, Modes, Types, has_torn
+from rdzv.torch.inprocess.worker.undo import Buffers, Modes, Types, has_torn, witnesses_of
 from rdzv.torch.logs import NameWarning
 
 log = logging.getLogger("rdzv")
@@ -169,11 +169,12 @@ class StepGate:
         self.steps = 0
         """The calls of `step` that took effect in this world."""
         self._parts, self._shard_groups = parts, parts.shard_groups()
-        self._modes = Modes(parts)
-        self._buffers = Buffers(parts.trained_modules(), self._modes.witness)
-        self._types = Types(parts, self._modes.witness)
+        witnesses = witnesses_of(parts)
+        self._modes = Modes(parts, witnesses)
+        self._buffers = Buffers(parts.trained_modules(), witnesses[0])
+        self._types = Types(parts, witnesses[0])
         enter_early = functools.partial(self._enter, early=True)
-        self._outer = OuterSteps(parts.optimizers, self._modes.witness, self._habits, enter_early)
+        self._outer = OuterSteps(parts.optimizers, witnesses, self._habits, enter_early)
         self._not_called = list(parts.optimizers)
         """The first step of each of these shows its wrappers."""
         self._weights: dict[torch.Tensor, torch.Tensor] = {}
@@ -349,7 +350,11 @@ class StepGate:
         elif not (self._depth or name in self._reported):
             trained = {one for group in optimizer.param_groups for one in group["params"]}
             inner = getattr(optimizer, "optimizer", None)
-            if inner not in parts.optimizers and not trained.isdisjoint(parts.parameters):
+            if inner in parts.optimizers:
+                return
+            if trained.isdisjoint(parts.parameters):
+                self._strays.note_step(optimizer, self._link.stay.number)
+            else:
                 self._reported.add(name)
                 log.warning(
                     "rdzv: this %s updates the model, but was not passed to elastic(). Its state "

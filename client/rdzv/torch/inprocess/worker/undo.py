@@ -4,6 +4,7 @@ import contextlib
 import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 
 import torch
 
@@ -26,9 +27,13 @@ from rdzv.torch.inprocess.state.parts import (
 SAMPLE_VALUES = 256
 """A swap changes nearly all weights, so a few of them show it."""
 
+WITNESSES_MAX = 8
+"""Each costs two small copies in every step, and a script may have an optimizer for each layer."""
+
 FORWARD_BUFFERS = {*STATISTICS, "_u", "_v", "weight_u", "weight_v"}
 """torch's batch and spectral norms update these in the forward pass, which is repeated."""
 
+_Samples = deque[tuple[torch.Tensor, torch.Tensor]]
 _EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 _REDUCTIONS = ("all_reduce", "all_reduce_coalesced", "reduce")
 
@@ -69,6 +74,19 @@ class Witness:
         if now.shape != self.sample.shape:
             return False
         return not (_same(now, self.sample.to(now)) | (now == 0)).all()  # Pruning is no swap.
+
+
+def witnesses_of(parts: Parts) -> list[Witness]:
+    """The first stands for all models. But a script may swap just one, such as a GAN's generator.
+
+    So each model gets one too, and each part of it that has an optimizer of its own.
+    """
+    models = parts.trained_modules()
+    first = Witness(models, parts.trained_parameters())
+    owned = [{w for g in one.param_groups for w in g["params"]} for one in parts.optimizers]
+    shares = ((one, own) for one in models for own in owned if not own.isdisjoint(one.parameters()))
+    others = (Witness([one], own) for one, own in islice(shares, WITNESSES_MAX))
+    return [first, *{one.weight: one for one in others if one.weight is not first.weight}.values()]
 
 
 class Buffers:
@@ -136,20 +154,23 @@ class Buffers:
 class Modes:
     """Undoes an interrupted evaluation, as far as that is possible."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: Parts, witnesses: list[Witness]) -> None:
         self._modules = parts.all_modules
         self._modes = [one.training for one in self._modules]
         self._recent: deque[list[bool]] = deque(maxlen=max(1, len(parts.optimizers)))
         """The modes at the steps of the last iteration."""
-        self._trained = parts.trained_modules()
-        self.witness = Witness(self._trained, parts.trained_parameters())
+        weights = {one.weight for one in witnesses}
+        layers = (one for one in self._modules if not weights.isdisjoint(one._parameters.values()))
+        self._trained = [*parts.trained_modules(), *layers]
+        """The script may call `eval()` on an inner module, such as the one that a DDP wraps."""
         self._wraps_step = parts.wraps_step
-        self._between: tuple[torch.Tensor, torch.Tensor] | None = None
-        """The samples after the last step but one, and before the last."""
+        self._between = {one: _Samples(maxlen=self._recent.maxlen) for one in witnesses}
+        """The samples before each of those steps, and after the step before it."""
 
     def note_start(self) -> None:
         """Keep a mode that the script trains in, such as that of a frozen batch norm."""
-        self._between = self.witness.sample, self.witness.read()
+        for witness, samples in self._between.items():
+            samples.append((witness.read(), witness.sample))
         self._recent.append([one.training for one in self._modules])
         if self._recent[-1] != self._modes and len(self._recent) == self._recent.maxlen:
             for at, seen in enumerate(zip(*self._recent, strict=True)):
@@ -157,7 +178,8 @@ class Modes:
                     self._modes[at] = seen[0]
 
     def note_step(self) -> None:
-        self.witness.note()
+        for witness in self._between:
+            witness.note()
 
     def roll_back(self) -> bool:
         """Return True if an evaluation was under way."""
@@ -166,10 +188,14 @@ class Modes:
         return any(one.training for one in evaluating)
 
     def swapped(self) -> bool:
-        """Return True if other weights, such as an average, were put in after the last step."""
-        if self._between is not None and not _same(*self._between).all():
-            return False  # This script changes the weights after each step, as clipping does.
-        return not self._wraps_step and self.witness.changed()
+        """Return True if other weights, such as an average, were put in after the last step.
+
+        Leave out those that the script changes in each iteration, as clipping does.
+        """
+        return not self._wraps_step and any(
+            witness.changed() and all(_same(*pair).all() for pair in samples)
+            for witness, samples in self._between.items()
+        )
 
 
 class Types:

@@ -191,6 +191,46 @@ def test_a_swap_is_noticed_although_the_largest_weight_begins_with_padding(one: 
     assert one.gate.roll_back() is None
 
 
+@pytest.mark.parametrize("passed", ["whole", "wrapped", "in parts"])
+@pytest.mark.parametrize("layer", [0, 1])
+def test_s38_a_swap_is_noticed_in_any_part_that_has_an_optimizer(
+    one: Guarded, passed: str, layer: int
+) -> None:
+    models = {"whole": [one.model], "wrapped": [torch.nn.Sequential(one.model)]}
+    one.gate.guard(Parts((*models.get(passed, one.model), *one.optimizers)))
+    train(one, "01")
+    one.model[layer].weight.data.mul_(0.5)
+    one.model[layer].eval()
+    assert one.gate.roll_back() is None
+
+
+@pytest.mark.parametrize("swaps", [False, True])
+@pytest.mark.parametrize("clipped", [0, 1])
+def test_clipping_one_model_is_no_swap_and_hides_none_in_the_other(
+    one: Guarded, clipped: int, swaps: bool
+) -> None:
+    for layer in (0, 1) * 2:
+        train(one, str(layer))
+        if layer == clipped:
+            one.model[layer].weight.data.mul_(0.9)
+    one.model[1 - clipped].weight.data.mul_(0.5 if swaps else 1)
+    one.model.eval()
+    assert (one.gate.roll_back() is None) is swaps
+
+
+@pytest.mark.parametrize("kept", [False, True])
+def test_a_second_optimizer_that_was_not_passed_is_named_in_the_next_world(
+    one: Guarded, kept: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    critic = torch.nn.Linear(1, 1)
+    critic(torch.ones(1)).backward()
+    optimizer = torch.optim.AdamW(critic.parameters())
+    optimizer.step()
+    one.link.stay = Stay(2, "")
+    (optimizer if kept else torch.optim.AdamW(critic.parameters())).step()
+    assert ("was not passed" in caplog.text) is kept
+
+
 @pytest.mark.parametrize("has_state", [True, False])
 def test_only_an_outer_optimizer_with_state_may_change_the_weights(
     one: Guarded, has_state: bool
