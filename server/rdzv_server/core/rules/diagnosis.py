@@ -119,13 +119,14 @@ def _while_live(
         return Reason.NEWCOMERS_CONNECTING, names
     if launches.mixture(live):
         return Reason.MIXED_LAUNCHES, []
-    if recent_restarts >= RESTARTS_OFTEN:
+    held = run.flaps.holds(tables.t)
+    if recent_restarts >= RESTARTS_OFTEN and not held:  # Each hold comes with that many.
         return Reason.RESTARTS_OFTEN, []
     if not live.finished and not live.elastic and tables.t - live.formed_at < STARTING_S:
         watched = live.starting & live.worker_pids.keys()
         if names := [label(member) for member in working if member.session.id in watched]:
             return Reason.WORKERS_STARTING, names
-    return Reason.NEWCOMERS_HELD if run.flaps.holds(tables.t) else Reason.RUNNING, []
+    return Reason.NEWCOMERS_HELD if held else Reason.RUNNING, []
 
 
 def _missing(run: Run) -> _Missing:

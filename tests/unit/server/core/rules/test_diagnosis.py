@@ -180,6 +180,17 @@ def test_a_running_node_whose_token_was_refused_is_shown_until_it_joins_again(la
     assert found(lab).refused == []
 
 
+def test_a_hold_is_named_rather_than_the_restarts_that_caused_it(lab: Lab) -> None:
+    rules = policy(1, 2, last_call_s=0)
+    (steady,) = lab.world("a", rules=rules)
+    for number in range(3):
+        flapping = lab.node(f"b{number}", rules=rules).join()
+        steady.join()
+        flapping.leave("failed")
+        steady.join()
+    assert (found(lab).code, found(lab).recent_restarts) == ("NewcomersHeld", 3)
+
+
 def test_a_node_whose_token_was_refused_is_shown_until_it_resumes(lab: Lab) -> None:
     node, _ = lab.world("a", "b")
     node.lose()
