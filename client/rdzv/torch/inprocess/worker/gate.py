@@ -172,7 +172,7 @@ class StepGate:
         witnesses = witnesses_of(parts)
         self._modes = Modes(parts, witnesses)
         self._buffers = Buffers(parts.trained_modules(), witnesses[0])
-        self._types = Types(parts, witnesses[0])
+        self._types = Types(parts, witnesses)
         enter_early = functools.partial(self._enter, early=True)
         self._outer = OuterSteps(parts.optimizers, witnesses, self._habits, enter_early)
         self._not_called = list(parts.optimizers)

@@ -27,6 +27,9 @@ from rdzv.torch.inprocess.state.parts import (
 SAMPLE_VALUES = 256
 """A swap changes nearly all weights, so a few of them show it."""
 
+SWAP_RATIO = 16
+"""Decay or clipping by hand changes the weights about equally after each step, and a swap more."""
+
 WITNESSES_MAX = 8
 """Each costs two small copies in every step, and a script may have an optimizer for each layer."""
 
@@ -190,29 +193,36 @@ class Modes:
     def swapped(self) -> bool:
         """Return True if other weights, such as an average, were put in after the last step.
 
-        Leave out those that the script changes in each iteration, as clipping does.
+        The script may change them a little in each iteration, as clipping does.
         """
-        return not self._wraps_step and any(
-            witness.changed() and all(_same(*pair).all() for pair in samples)
-            for witness, samples in self._between.items()
-        )
+        for witness, samples in () if self._wraps_step else self._between.items():
+            usual = max((_distance(*pair) for pair in samples), default=0.0)
+            if (
+                witness.changed()
+                and _distance(witness.read(), witness.sample) >= SWAP_RATIO * usual
+            ):
+                return True
+        return False
 
 
 class Types:
-    """The model's dtypes as of the last step. A script may convert it for an evaluation."""
+    """The models' dtypes as of the last step. A script may convert one for an evaluation."""
 
-    def __init__(self, parts: Parts, witness: Witness) -> None:
-        self._parts, self._witness, self._first = parts, witness, witness.weight.dtype
-        self._of_moments = self._moments()
+    def __init__(self, parts: Parts, witnesses: list[Witness]) -> None:
+        self._parts, self._weights = parts, [one.weight for one in witnesses]
+        self._first, self._of_moments = self._now(), self._moments()
         self._note()
 
+    def _now(self) -> list[torch.dtype]:
+        return [one.dtype for one in self._weights]
+
     def _note(self) -> None:
-        self._dtype = self._witness.weight.dtype
+        self._last = self._now()
         self._layouts = layouts(self._parts.parameters)
         self._buffers = buffer_types(self._parts.all_modules, floats)
 
     def _moments(self) -> set[torch.dtype]:
-        states = (one.state.get(self._witness.weight, {}) for one in self._parts.optimizers)
+        states = (one.state.get(w, {}) for one in self._parts.optimizers for w in self._weights)
         values = (one for state in states if isinstance(state, dict) for one in state.values())
         return {one.dtype for one in values if isinstance(one, torch.Tensor) and one.dim()}
 
@@ -223,11 +233,12 @@ class Types:
         If the optimizer's state was converted along, the new type is meant to stay.
         """
         converted = self._moments() - self._of_moments
-        return self._witness.weight.dtype not in {self._dtype, self._first, *converted}
+        rows = zip(self._now(), self._last, self._first, strict=True)
+        return any(now not in {*earlier, *converted} for now, *earlier in rows)
 
     def note_step(self) -> None:
         self._of_moments = self._moments()
-        if self._witness.weight.dtype != self._dtype:
+        if self._now() != self._last:
             self._note()
 
     def roll_back(self) -> None:
@@ -236,6 +247,14 @@ class Types:
                 adopt_layout(weight, layout)
                 adopt_layout(weight.grad, layout)
         adopt_buffer_types(self._parts.all_modules, floats, self._buffers)
+
+
+def _distance(now: torch.Tensor, before: torch.Tensor) -> float:
+    """Return the largest change of a value that was not pruned."""
+    if now.shape != before.shape or not now.numel():
+        return 0.0
+    gaps = (now.float() - before.to(now).float()).abs().nan_to_num()
+    return float(gaps.masked_fill(now == 0, 0).max())
 
 
 def _same(one: torch.Tensor, other: torch.Tensor) -> torch.Tensor:

@@ -218,6 +218,24 @@ def test_clipping_one_model_is_no_swap_and_hides_none_in_the_other(
     assert (one.gate.roll_back() is None) is swaps
 
 
+@pytest.mark.parametrize("swaps", [False, True])
+def test_s38_a_small_decay_after_each_step_hides_no_swap(one: Guarded, swaps: bool) -> None:
+    for _ in range(2):
+        train(one, "01")
+        one.model[0].weight.data.mul_(0.999)
+    one.model[0].weight.data.mul_(0.9 if swaps else 1)
+    one.model.eval()
+    assert (one.gate.roll_back() is None) is swaps
+
+
+@pytest.mark.parametrize("layer", [0, 1])
+def test_s39_any_model_with_an_optimizer_is_converted_back(one: Guarded, layer: int) -> None:
+    train(one, "01")
+    one.model[layer].eval().bfloat16()
+    assert one.gate.roll_back() is not None
+    assert one.model[layer].weight.dtype is torch.float32
+
+
 @pytest.mark.parametrize("kept", [False, True])
 def test_a_second_optimizer_that_was_not_passed_is_named_in_the_next_world(
     one: Guarded, kept: bool, caplog: pytest.LogCaptureFixture
