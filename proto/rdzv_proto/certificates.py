@@ -57,7 +57,7 @@ def last_expiry(path: Path) -> float | None:
     """Return when no authority of a file is valid any more. A bundle may keep expired ones."""
     try:
         return max(one.expires_at for one in read(path))
-    except (OSError, ValueError):  # OpenSSL has accepted the file, and only a metric needs this.
+    except (OSError, ValueError):  # OpenSSL has accepted the file, and only warnings need this.
         return None
 
 

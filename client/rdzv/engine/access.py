@@ -25,7 +25,7 @@ class ClientAccess:
         self.tls = ClientTls(credentials) if credentials.tls else None
         self._load_token()
         self._trouble, self._reader = "", Refresher("rdzv-credentials", self._read)
-        self._expiry_seen: float | None = None
+        self._expired: set[tuple[str, float]] = set()
 
     def reload(self) -> str:
         """Read the files again, and return what is wrong with them. The last good ones stay."""
@@ -35,18 +35,15 @@ class ClientAccess:
         return self._trouble if done else "reading the token and TLS files takes long"
 
     def expiry_warning(self) -> str:
-        """Say once that the certificate was not renewed. An open connection hides that."""
-        if self.tls is None or self._expiry_seen == self.tls.expires_at:
+        """Say once that a certificate was not renewed. An open connection hides that."""
+        if self.tls is None or not (new := self.tls.expired() - self._expired):
             return ""
-        if not self.tls.has_expired():
-            return ""
-        self._expiry_seen = self.tls.expires_at
-        self.reload()
-        if self._expiry_seen != self.tls.expires_at:
-            return ""
-        return (
-            f"a certificate in {self._credentials.tls_cert} has expired. This connection stays, "
-            "but the server may refuse the next one, so renew the file. That needs no restart"
+        self._expired |= new
+        advice = self.reload() or "renew the file, which needs no restart"
+        files = " and ".join(sorted(path for path, _ in new & self.tls.expired()))
+        return files and (
+            f"the certificate that this client has read from {files} has expired. This connection "
+            f"stays, but the next one may fail: {advice}"
         )
 
     def _read(self) -> None:

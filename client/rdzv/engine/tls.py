@@ -25,7 +25,7 @@ ACTION = (
 _NO_NAME, _NO_ADDRESS = 62, 64
 _VERIFY = {
     9: "the server's certificate is not valid yet; are the clocks right?",
-    10: "the server's certificate has expired",
+    10: "the server's certificate has expired, or an issuer's, which may be the one in {ca}",
     18: "the server's certificate is self-signed, and is not in {ca}",
     19: "the server's certificate comes from an authority that is not in {ca}",
     20: "the server's certificate comes from an authority that is not in {ca}",
@@ -68,8 +68,8 @@ class ClientTls:
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
         self._stamp: object = None
-        self.expires_at: float | None = None
-        """The Unix time at which this client's certificate expires, or an issuer's in its file."""
+        self.expiries: dict[str, float] = {}
+        """The Unix times at which the files of `tls_cert` and `tls_ca` become useless."""
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._left_behind: dict[object, Handshake] = {}
         """An address gets no further handshake while its last one still takes a core."""
@@ -128,28 +128,32 @@ class ClientTls:
         ca = self._credentials.tls_ca or SYSTEM
         return "the system's trust store (tls_ca)" if ca == SYSTEM else f"{ca} (tls_ca)"
 
-    def has_expired(self) -> bool:
-        return self.expires_at is not None and self.expires_at < time.time()  # noqa: TID251 (a date)
+    def expired(self) -> set[tuple[str, float]]:
+        return {row for row in self.expiries.items() if row[1] < time.time()}  # noqa: TID251 (a date)
 
     def reload(self) -> None:
         """Rebuild the context only if a file has changed. Loading a trust store is slow."""
         stamp = [_stamp(path) for path in self._files()]
         if stamp != self._stamp:
             made = context(self._credentials)
-            if cert := self._credentials.tls_cert:
-                self._check_dates(cert)
+            cert, ca = self._credentials.tls_cert, self._credentials.tls_ca or SYSTEM
+            ends = {
+                ca: None if ca == SYSTEM else certificates.last_expiry(Path(ca)),
+                cert: self._checked_expiry(cert) if cert else None,
+            }
+            self.expiries = {path: at for path, at in ends.items() if at is not None}
             self._context, self._stamp = made, stamp
 
-    def _check_dates(self, cert: str) -> None:
+    def _checked_expiry(self, cert: str) -> float | None:
         """A renewal may come early. The server would refuse it, and the last one still works."""
         try:
             chain = certificates.read(Path(cert))
         except (OSError, ValueError):  # OpenSSL has accepted the file.
-            return
-        fault = certificates.date_fault(chain, time.time(), self.expires_at)  # noqa: TID251 (a date)
+            return None
+        fault = certificates.date_fault(chain, time.time(), self.expiries.get(cert))  # noqa: TID251 (a date)
         if fault and self._stamp is not None:
             raise ValueError(f"tls_cert {cert}: {fault}")
-        self.expires_at = certificates.first_expiry(chain)
+        return certificates.first_expiry(chain)
 
     def _files(self) -> list[str]:
         named = self._credentials

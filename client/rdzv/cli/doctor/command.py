@@ -125,13 +125,14 @@ def _check_settings(target: Target, run: str) -> Iterator[Finding]:
         yield Finding("token file", "failed", str(error), fix)
     if credentials.tls:
         try:
-            expires_at = tls.ClientTls(credentials).expires_at
+            expiries = tls.ClientTls(credentials).expiries
         except ValueError as error:
             yield Finding("TLS files", "failed", str(error), tls.ACTION)
         else:
-            if expires_at is not None:
-                fix = "Renew it. Running jobs read the new file when they reconnect."
-                yield server.check_expiry("TLS files", "this node's", expires_at, fix)
+            fix = "Renew it. Running jobs read the new file when they reconnect."
+            for path, at in expiries.items():
+                whose = "this node's" if path == credentials.tls_cert else "the authority's"
+                yield server.check_expiry("TLS files", whose, at, fix)
 
 
 def _check_run(admin: Admin, run: str) -> Iterator[Finding]:

@@ -120,8 +120,8 @@ def _while_live(
     if launches.mixture(live):
         return Reason.MIXED_LAUNCHES, []
     held = run.flaps.holds(tables.t)
-    if recent_restarts >= RESTARTS_OFTEN and not held:  # Each hold comes with that many.
-        return Reason.RESTARTS_OFTEN, []
+    if recent_restarts >= RESTARTS_OFTEN:  # A hold begins after that many too.
+        return Reason.NEWCOMERS_HELD if held and run.joins else Reason.RESTARTS_OFTEN, []
     if not live.finished and not live.elastic and tables.t - live.formed_at < STARTING_S:
         watched = live.starting & live.worker_pids.keys()
         if names := [label(member) for member in working if member.session.id in watched]:

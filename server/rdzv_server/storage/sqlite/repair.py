@@ -28,6 +28,9 @@ _Row = tuple[bytes, int, bytes, bytes]
 VARIED_BYTES_MAX = 256
 """The search around a bad page varies this many bytes of a key. Each costs up to 1,000 queries."""
 
+SPARE_BYTES = 64 * 1024 * 1024
+"""SQLite's cache and the keys need memory beside the values."""
+
 ROWIDS_TRIED = 512
 """Behind a bad page of the table, this many row ids are tried one by one: more than a page holds.
 Then the steps double, and the index finds the rows that they skip.
@@ -101,6 +104,7 @@ def repair(
             return _resume(paths)
         for name in (*paths.kept, paths.shm):
             files.check(name)
+        _check_memory(paths)
         with files.keeping(paths.wal):
             records, report = _recover(paths, layout)
         kept = rewrite(records)
@@ -114,6 +118,12 @@ def repair(
         raise files.translate(error, paths.database, "repair it") from None
     finally:
         lock.release()
+
+
+def _check_memory(paths: Files) -> None:
+    """Raise MemoryError now. While rows are read, it would pass for a sign of damage."""
+    read = filter(_exists, (paths.database, paths.wal, paths.snapshot))
+    bytes(sum(map(os.path.getsize, read)) + SPARE_BYTES)  # The pages are never touched.
 
 
 def _exists(path: str) -> bool:

@@ -108,3 +108,15 @@ def test_an_expired_certificate_is_reported_once_unless_its_file_was_renewed(
         Path(new.tls_key).replace(old.tls_key)
     assert (f"{old.tls_cert} has expired" in access.expiry_warning()) is not renewed
     assert not access.expiry_warning()
+
+
+def test_an_expired_authority_is_reported_with_what_keeps_its_renewal_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv.engine.access.READ_S", TIMEOUT_S)
+    ca, _ = Authority(tmp_path).files("ca", valid=False)
+    access = ClientAccess(Credentials(tls_ca=ca), WANTED)
+    Path(ca).write_text("half a file")
+    warning = access.expiry_warning()
+    assert f"{ca} has expired" in warning
+    assert "no PEM certificate" in warning

@@ -30,6 +30,9 @@ SAMPLE_VALUES = 256
 SWAP_RATIO = 16
 """Decay or clipping by hand changes the weights about equally after each step, and a swap more."""
 
+USUAL_STEPS = 8
+"""The usual change is the largest of this many. That of a single step may be near 0 by chance."""
+
 WITNESSES_MAX = 8
 """Each costs two small copies in every step, and a script may have an optimizer for each layer."""
 
@@ -51,8 +54,10 @@ class Witness:
         inner = [one for module in modules for one in module.modules()]
         # The first row of an embedding is often that for padding, which never changes.
         tables = {one._parameters.get("weight") for one in inner if isinstance(one, _EMBEDDINGS)}
+        # With `max_norm`, an evaluation changes it.
+        steady = (one for one in inner if not (isinstance(one, _EMBEDDINGS) and one.max_norm))
         self.weight = max(
-            (w for one in inner for w in one._parameters.values() if w is not None),
+            (w for one in steady for w in one._parameters.values() if w is not None),
             key=lambda w: (
                 is_readable(w),
                 w.requires_grad,
@@ -167,8 +172,9 @@ class Modes:
         self._trained = [*parts.trained_modules(), *layers]
         """The script may call `eval()` on an inner module, such as the one that a DDP wraps."""
         self._wraps_step = parts.wraps_step
-        self._between = {one: _Samples(maxlen=self._recent.maxlen) for one in witnesses}
-        """The samples before each of those steps, and after the step before it."""
+        steps = max(USUAL_STEPS, len(parts.optimizers))
+        self._between = {one: _Samples(maxlen=steps) for one in witnesses}
+        """The samples before each of the last steps, and after the step before it."""
 
     def note_start(self) -> None:
         """Keep a mode that the script trains in, such as that of a frozen batch norm."""

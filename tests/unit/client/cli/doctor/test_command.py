@@ -71,10 +71,11 @@ def test_a_silent_handshake_may_be_a_matter_of_the_mtu() -> None:
 
 
 @pytest.mark.parametrize(("valid", "result"), [(True, "ok"), (False, "warning")])
-def test_the_date_of_the_nodes_own_certificate_is_checked(
+def test_the_dates_of_the_authority_and_of_the_nodes_certificate_are_checked(
     tmp_path: Path, valid: bool, result: str
 ) -> None:
-    cert, key = Authority(tmp_path).files("node", valid=valid)
-    line = f"--server 127.0.0.1:1 --tls-cert {cert} --tls-key {key} doctor -o json"
+    authority = Authority(tmp_path)
+    (cert, key), (ca, _) = (authority.files(name, valid=valid) for name in ("node", "ca"))
+    line = f"--server 127.0.0.1:1 --tls-ca {ca} --tls-cert {cert} --tls-key {key} doctor -o json"
     rows = json.loads(CliRunner().invoke(commands.command, line).output)["checks"]
-    assert [row["result"] for row in rows if row["check"] == "TLS files"] == [result]
+    assert [row["result"] for row in rows if row["check"] == "TLS files"] == [result] * 2

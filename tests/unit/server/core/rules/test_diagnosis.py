@@ -180,7 +180,7 @@ def test_a_running_node_whose_token_was_refused_is_shown_until_it_joins_again(la
     assert found(lab).refused == []
 
 
-def test_a_hold_is_named_rather_than_the_restarts_that_caused_it(lab: Lab) -> None:
+def test_a_hold_is_named_instead_of_its_restarts_once_a_node_waits(lab: Lab) -> None:
     rules = policy(1, 2, last_call_s=0)
     (steady,) = lab.world("a", rules=rules)
     for number in range(3):
@@ -188,6 +188,8 @@ def test_a_hold_is_named_rather_than_the_restarts_that_caused_it(lab: Lab) -> No
         steady.join()
         flapping.leave("failed")
         steady.join()
+    assert found(lab).code == "RestartsOften"
+    lab.node("b", rules=rules).join()
     assert (found(lab).code, found(lab).recent_restarts) == ("NewcomersHeld", 3)
 
 

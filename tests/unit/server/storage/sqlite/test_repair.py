@@ -40,6 +40,16 @@ def names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
 
 
+def test_s27_a_repair_without_enough_memory_changes_nothing(
+    data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = names(data)
+    monkeypatch.setattr(repair, "SPARE_BYTES", 1 << 62)
+    with pytest.raises(MemoryError):
+        repaired(data)
+    assert (names(data), held(data)) == (before, RECORDS)
+
+
 def test_s27_a_repair_keeps_intact_records_and_reports_the_rest(data: Path) -> None:
     flip(data / NAME, (data / NAME).read_bytes().index(b"R" * 100) + 20)
     damaged = (data / NAME).read_bytes()

@@ -228,6 +228,22 @@ def test_s38_a_small_decay_after_each_step_hides_no_swap(one: Guarded, swaps: bo
     assert (one.gate.roll_back() is None) is swaps
 
 
+def test_a_correction_that_was_tiny_once_is_no_swap_the_next_time(one: Guarded) -> None:
+    for factor in (0.99, 0.99999, 0.99):
+        train(one, "01")
+        one.model[0].weight.data.mul_(factor)
+    one.model.eval()
+    assert one.gate.roll_back() is not None
+
+
+def test_an_embedding_that_an_evaluation_rescales_is_no_swap(one: Guarded) -> None:
+    table = torch.nn.Embedding(2, 2, max_norm=0.001)
+    one.gate.guard(Parts((one.model, table, *one.optimizers, torch.optim.SGD(table.parameters()))))
+    train(one, "01")
+    table.eval()(torch.arange(2))
+    assert one.gate.roll_back() is not None
+
+
 @pytest.mark.parametrize("layer", [0, 1])
 def test_s39_any_model_with_an_optimizer_is_converted_back(one: Guarded, layer: int) -> None:
     train(one, "01")
