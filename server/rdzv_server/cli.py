@@ -127,7 +127,7 @@ def command(**options: Any) -> None:
     except MemoryError:  # The exit code is 1, because the next start may well succeed.
         sys.exit(
             "rdzv-server: out of memory; the stored state is kept. Raise the server's memory "
-            "limit. A start or a repair needs about twice the size of that state"
+            "limit. A start or a repair needs several times the size of that state"
         )
     except LoopError as error:
         _fail(f"{error}: {_INSTALL}")

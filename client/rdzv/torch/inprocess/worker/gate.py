@@ -485,7 +485,7 @@ class StepGate:
             if self._mark.passed():
                 self.check()  # The step itself communicated. If this raises, the step is torn.
         self._modes.note_step()
-        self._types.note_step()
+        self._types.note_step(optimizer)
         if self._depth == 1:
             self._parts.freezing.note_step(optimizer)
             self._outer.note_inner_step()

@@ -216,7 +216,8 @@ class Types:
 
     def __init__(self, parts: Parts, witnesses: list[Witness]) -> None:
         self._parts, self._weights = parts, [one.weight for one in witnesses]
-        self._first, self._of_moments = self._now(), self._moments()
+        self._first = self._now()
+        self._of_moments = {id(one): self._moments(one) for one in parts.optimizers}
         self._note()
 
     def _now(self) -> list[torch.dtype]:
@@ -227,8 +228,8 @@ class Types:
         self._layouts = layouts(self._parts.parameters)
         self._buffers = buffer_types(self._parts.all_modules, floats)
 
-    def _moments(self) -> set[torch.dtype]:
-        states = (one.state.get(w, {}) for one in self._parts.optimizers for w in self._weights)
+    def _moments(self, optimizer: torch.optim.Optimizer) -> set[torch.dtype]:
+        states = (optimizer.state.get(one) for one in self._weights)
         values = (one for state in states if isinstance(state, dict) for one in state.values())
         return {one.dtype for one in values if isinstance(one, torch.Tensor) and one.dim()}
 
@@ -238,12 +239,13 @@ class Types:
 
         If the optimizer's state was converted along, the new type is meant to stay.
         """
-        converted = self._moments() - self._of_moments
+        new = (self._moments(one) - self._of_moments[id(one)] for one in self._parts.optimizers)
+        converted = set[torch.dtype]().union(*new)
         rows = zip(self._now(), self._last, self._first, strict=True)
         return any(now not in {*earlier, *converted} for now, *earlier in rows)
 
-    def note_step(self) -> None:
-        self._of_moments = self._moments()
+    def note_step(self, optimizer: torch.optim.Optimizer) -> None:
+        self._of_moments[id(optimizer)] = self._moments(optimizer)
         if self._now() != self._last:
             self._note()
 
