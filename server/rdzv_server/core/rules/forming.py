@@ -96,8 +96,13 @@ def forget(tables: Tables, run: Run) -> None:
     if run.phase not in (Phase.ENDED, Phase.CLOSED):
         return
     awaits_rejoin = run.kv_in_doubt and run.id in tables.accounts  # Its nodes may be busy.
+    keep_s, failed_s = tables.settings.run_keep_s, tables.writable_at - tables.read_only_at
     if run.members or run.has_waiters or awaits_rejoin:
-        tables.deadlines.set(("forget", run.id, 0), tables.t + tables.settings.run_keep_s)
+        tables.deadlines.set(("forget", run.id, 0), tables.t + keep_s)
+    elif tables.read_only:  # Its clients cannot come in.
+        tables.deadlines.set(("forget", run.id, 0), tables.t + max(keep_s, REQUEUE_S))
+    elif tables.t < (until := tables.writable_at + min(keep_s, failed_s)):
+        tables.deadlines.set(("forget", run.id, 0), until)
     else:
         tables.report("run_forgotten", run=run.id, fence=run.fence)
         tables.forget_run(run)

@@ -288,7 +288,7 @@ class StepGate:
         return self._outer.roll_back() or (self._modes.roll_back() and self._is_swapped())
 
     def _is_swapped(self) -> bool:
-        return not self._outer.acts_late and self._modes.swapped()
+        return self._modes.swapped(self._outer.changed_late)
 
     def remove(self) -> None:
         self._hooks.close()

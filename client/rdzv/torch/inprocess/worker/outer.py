@@ -88,9 +88,9 @@ class OuterSteps:
         enter_gate: Callable[[Optimizer], None],
     ) -> None:
         self._optimizers, self._enter_gate = optimizers, enter_gate
-        self._before_call, self._after_step = list(map(copy.copy, witnesses)), witnesses
-        self.acts_late = False
-        """A wrapper has changed the weights after the inner step, as Lookahead does."""
+        self._before_call, self._after_step = copy.copy(witnesses[0]), witnesses
+        self.changed_late: set[Witness] = set()
+        """A wrapper has changed these after the inner step, as Lookahead does."""
         self._habits = habits
         self._call: _Call | None = None
         self._gated: Optimizer | None = None
@@ -130,7 +130,7 @@ class OuterSteps:
         """Call this before an inner step. Return True if its wrapper has been through the gate."""
         gated, self._gated = self._gated, None
         call = None if gated is not None else self._plain_call()
-        if call is not None and (call.has_changed_settings() or _changed(self._before_call)):
+        if call is not None and (call.has_changed_settings() or self._before_call.changed()):
             self._habits.setdefault(call.wrapper, inner)
         return gated is inner
 
@@ -143,7 +143,7 @@ class OuterSteps:
             return False
         for group, old in call.settings:
             group.update(old)
-        return _changed(self._before_call)
+        return self._before_call.changed()
 
     def _plain_call(self) -> _Call | None:
         """A `step` with a forward pass belongs to a trainer, which is part of the script."""
@@ -156,8 +156,7 @@ class OuterSteps:
             return
         if (inner := self._habits.get(wrapper)) is not None:
             self._enter_gate(inner)
-        for witness in self._before_call:
-            witness.note()
+        self._before_call.note()
         groups = (group for one in self._optimizers for group in one.param_groups)
         self._call = _Call(wrapper, autograd_nodes(), [(one, dict(one)) for one in groups])
         self._gated = inner
@@ -167,8 +166,5 @@ class OuterSteps:
         if self._call is not None:
             self._habits[self._call.wrapper] = None
         self._call = self._gated = None
-        self.acts_late = self.acts_late or _changed(self._after_step)
-
-
-def _changed(witnesses: list[Witness]) -> bool:
-    return any(one.changed() for one in witnesses)
+        late = self.changed_late
+        late |= {one for one in self._after_step if one not in late and one.changed()}

@@ -3,7 +3,7 @@
 import contextlib
 import traceback
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import islice
 
 import torch
@@ -196,12 +196,14 @@ class Modes:
         set_modes(self._modules, self._modes)
         return any(one.training for one in evaluating)
 
-    def swapped(self) -> bool:
+    def swapped(self, excused: Container[Witness]) -> bool:
         """Return True if other weights, such as an average, were put in after the last step.
 
         The script may change them a little in each iteration, as clipping does.
         """
         for witness, samples in () if self._wraps_step else self._between.items():
+            if witness in excused:
+                continue
             usual = max((_distance(*pair) for pair in samples), default=0.0)
             if (
                 witness.changed()

@@ -690,3 +690,15 @@ def test_s28_a_storage_failure_does_not_use_up_the_join_timeout(lab: Lab) -> Non
     assert a.answer is None
     lab.advance(2)
     assert a.code is ErrorCode.JOIN_TIMEOUT
+
+
+def test_s28_a_run_is_not_forgotten_while_its_clients_are_kept_out() -> None:
+    lab = Lab(Settings(run_keep_s=20))
+    lab.world("a")[0].leave("finished")
+    lab.handle(StorageTrouble("the disk is full"))
+    lab.advance(39)
+    lab.handle(StorageTrouble(""))
+    lab.advance(19)
+    assert RUN in lab.core.tables.runs
+    lab.advance(2)
+    assert RUN not in lab.core.tables.runs

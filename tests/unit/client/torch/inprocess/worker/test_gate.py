@@ -697,6 +697,18 @@ def test_what_a_wrapper_does_after_the_inner_step_is_no_swap(one: Guarded, acts_
     assert one.gate.roll_back() == (2 if acts_late else None)
 
 
+@pytest.mark.parametrize("swaps", [False, True])
+def test_a_wrapper_that_changes_one_model_hides_no_swap_of_another(
+    one: Guarded, swaps: bool
+) -> None:
+    wrapper = wrap(one, lambda: None)
+    wrapper.after = partial(one.model[1].weight.data.mul_, 0.5)
+    step_through(one, wrapper)
+    one.model[0].weight.data.mul_(0.5 if swaps else 1)
+    one.model.eval()
+    assert (one.gate.roll_back() is None) is swaps
+
+
 @pytest.mark.parametrize("made", ["before the loop", "in the block"])
 def test_a_scaler_that_was_not_passed_forgets_the_interrupted_step_too(
     one: Guarded, made: str, monkeypatch: pytest.MonkeyPatch
