@@ -157,7 +157,8 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
     _pause_waits(tables, run)
     _note_min(tables, run, policy)
     ends_at = _joins_end_at(run)
-    decision = decide(tables.t, roster.roster_of(run, tables.t, ends_at), policy)
+    nodes = roster.roster_of(run, tables.t, ends_at, read_only=bool(tables.read_only))
+    decision = decide(tables.t, nodes, policy)
     obstacle = "" if decision.participants is None else tcpstore.obstacle(tables, run)
     run.reason = obstacle or decision.reason
     if decision.participants is not None and not obstacle:

@@ -208,7 +208,8 @@ def _all_overdue(run: Run, now: float) -> bool:
     return all(now - session.heard_at > session.lease_s / 2 for session in ready)
 
 
-def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
+def roster_of(run: Run, now: float, joins_end_at: float, *, read_only: bool) -> Roster:
+    """A `read_only` server has not told the survivors, so it must not go on without one."""
     tally, spares, has_spares = run.counts, early_spares(run), bool(run.spares) and not run.formed
     enough = run.policy is not None and tally.ready >= run.policy.min_nodes
     missing = len(run.expected) - run.expected_ready
@@ -240,7 +241,7 @@ def roster_of(run: Run, now: float, joins_end_at: float) -> Roster:
         leaving=run.leaving,
         returning=_returning(run) if has_spares else missing_from_copy,
         leftovers=run.domains.leftovers,
-        skip_awaited=run.elastic and _awaited_are_gone(run, now),
+        skip_awaited=run.elastic and not read_only and _awaited_are_gone(run, now),
         unheard=enough and run.elastic and not tally.ready_prior and _all_overdue(run, now),
         saving_until=saves.awaited_until(run) if enough else 0.0,
     )

@@ -7,6 +7,8 @@ import pytest
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.limits import REJOIN_S
+from rdzv_server.core.events import StorageTrouble
+from rdzv_server.core.rules.views import PROGRESS_S
 from tests.lab import Lab, Node, beat_all, policy, some
 
 TRAIN = msg.Launch(script="train.py")
@@ -390,3 +392,22 @@ def test_a_replacement_counts_like_any_node_once_all_workers_have_restarted(lab:
     spare.leave("failed")
     a.join(workers="stopped", launch=msg.Launch(script="ordinary.py"))
     assert a.code is not None
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_s28_no_world_skips_a_disconnected_survivor_while_the_storage_fails(
+    lab: Lab, returns: bool
+) -> None:
+    survivor, restarted = training(lab, policy(1, 2), "a", "b")
+    lab.handle(StorageTrouble("the disk is full"))
+    join(restarted)
+    survivor.lose()
+    lab.advance(0.1)
+    assert lab.run().live is None
+    if returns:
+        survivor.resume()
+    lab.handle(StorageTrouble(""))
+    lab.advance(PROGRESS_S)
+    if returns:
+        join(survivor)
+    assert len(some(lab.run().live).participants) == 1 + returns
