@@ -110,9 +110,10 @@ class OuterSteps:
             if not (is_active and one is wrapper):
                 return call()
             # A closure or a batch means collectives, which must come before the gate.
-            self._begin(id(one), is_plain=all(x is None for x in (*args, *kwargs.values())))
+            given = [x for x in (*args, *kwargs.values()) if x is not None]
+            nodes = self._begin(id(one), is_plain=not given)
             result = call()
-            self._end()
+            self._end(None if any(map(callable, given)) else nodes)
             return result
 
         holder.step = replacement = MethodType(watched, wrapper) if on_object else watched
@@ -151,20 +152,26 @@ class OuterSteps:
         return call if call is not None and call.nodes == autograd_nodes() else None
 
     @torch.compiler.disable
-    def _begin(self, wrapper: int, *, is_plain: bool) -> None:
+    def _begin(self, wrapper: int, *, is_plain: bool) -> int:
+        """Return the number of autograd nodes so far."""
         if not is_plain or self._plain_call() is not None:  # The outermost wrapper counts.
-            return
+            return autograd_nodes()
         if (inner := self._habits.get(wrapper)) is not None:
             self._enter_gate(inner)
         self._before_call.note()
         groups = (group for one in self._optimizers for group in one.param_groups)
         self._call = _Call(wrapper, autograd_nodes(), [(one, dict(one)) for one in groups])
         self._gated = inner
+        return self._call.nodes
 
     @torch.compiler.disable
-    def _end(self) -> None:
+    def _end(self, nodes: int | None) -> None:
+        """`nodes` is None if a closure may have made the forward pass."""
         if self._call is not None:
             self._habits[self._call.wrapper] = None
         self._call = self._gated = None
-        late = self.changed_late
-        late |= {one for one in self._after_step if one not in late and one.changed()}
+        for witness in self._after_step:
+            if nodes not in (None, autograd_nodes()):  # What a trainer has changed is to stay.
+                witness.note()
+            elif witness not in self.changed_late and witness.changed():
+                self.changed_late.add(witness)

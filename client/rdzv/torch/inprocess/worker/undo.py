@@ -54,10 +54,8 @@ class Witness:
         inner = [one for module in modules for one in module.modules()]
         # The first row of an embedding is often that for padding, which never changes.
         tables = {one._parameters.get("weight") for one in inner if isinstance(one, _EMBEDDINGS)}
-        # With `max_norm`, an evaluation changes it.
-        steady = (one for one in inner if not (isinstance(one, _EMBEDDINGS) and one.max_norm))
         self.weight = max(
-            (w for one in steady for w in one._parameters.values() if w is not None),
+            (w for one in inner for w in one._parameters.values() if w is not None),
             key=lambda w: (
                 is_readable(w),
                 w.requires_grad,
@@ -67,6 +65,7 @@ class Witness:
             ),
             default=torch.empty(0),
         )
+        self.is_table = self.weight in tables
         self.sample = self.read()
 
     def read(self) -> torch.Tensor:
@@ -87,14 +86,16 @@ class Witness:
 def witnesses_of(parts: Parts) -> list[Witness]:
     """The first stands for all models. But a script may swap just one, such as a GAN's generator.
 
-    So each model gets one too, and each part of it that has an optimizer of its own.
+    So each model gets one too, and each part of it that has an optimizer of its own. An embedding
+    gets none: a script or `max_norm` may rescale a row at any time that it is used.
     """
     models = parts.trained_modules()
     first = Witness(models, parts.trained_parameters())
     owned = [{w for g in one.param_groups for w in g["params"]} for one in parts.optimizers]
     shares = ((one, own) for one in models for own in owned if not own.isdisjoint(one.parameters()))
     others = (Witness([one], own) for one, own in islice(shares, WITNESSES_MAX))
-    return [first, *{one.weight: one for one in others if one.weight is not first.weight}.values()]
+    by_weight = {one.weight: one for one in others if not one.is_table}
+    return [first, *(one for one in by_weight.values() if one.weight is not first.weight)]
 
 
 class Buffers:

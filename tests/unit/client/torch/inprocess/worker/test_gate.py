@@ -709,6 +709,25 @@ def test_a_wrapper_that_changes_one_model_hides_no_swap_of_another(
     assert (one.gate.roll_back() is None) is swaps
 
 
+@pytest.mark.parametrize("swaps", [False, True])
+def test_s38_a_trainer_that_changes_the_weights_hides_no_swap(one: Guarded, swaps: bool) -> None:
+    class Trainer:
+        def __init__(self) -> None:
+            self.optimizer = one.optimizers[0]
+
+        def step(self, factor: float) -> None:
+            train(one, "01")
+            one.model[0].weight.data.mul_(factor)
+
+    one.begin()
+    trainer = Trainer()
+    for factor in (0.9999, 0.9999, 0.5):
+        trainer.step(factor)
+    one.model[0].weight.data.mul_(0.9 if swaps else 1)
+    one.model.eval()
+    assert (one.gate.roll_back() is None) is swaps
+
+
 @pytest.mark.parametrize("made", ["before the loop", "in the block"])
 def test_a_scaler_that_was_not_passed_forgets_the_interrupted_step_too(
     one: Guarded, made: str, monkeypatch: pytest.MonkeyPatch
