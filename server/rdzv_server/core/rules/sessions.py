@@ -264,6 +264,9 @@ def set_read_only(tables: Tables, reason: str) -> None:
         return
     tables.writable_at = tables.t
     tables.was_read_only_s += tables.t - tables.read_only_at
+    for run in tables.runs.values():
+        if run.forming:  # Its waits were paused.
+            tables.touch(run)
     for session in tables.sessions.values():
         if session.heard_at >= session.stored_again_at:
             session.stored_again_at = tables.t
