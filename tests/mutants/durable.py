@@ -75,7 +75,7 @@ def decisions_not_stored(patch: Patch) -> None:
     _never_saved(patch, "decision", "barrier")
 
 
-@mutant("S25", Mode.LONG, seed=1)
+@mutant("S25", Mode.LONG, seed=5)
 def texts_are_not_cut(patch: Patch) -> None:
     """The server sends texts of any length."""
     patch(codec, "_fitted", lambda message: message)
