@@ -1,0 +1,211 @@
+"""Steps that a wrapper or a trainer makes around the step of an optimizer."""
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+import torch
+import torch._dynamo  # The first optimizer would import it, which sets a variable.
+
+from rdzv.torch.inprocess.state.parts import Parts
+from rdzv.torch.inprocess.worker import gate
+from rdzv.torch.inprocess.worker.link import WorldEnded
+from tests.unit.client.torch.inprocess.worker.guarded import Guarded, train
+
+pytestmark = pytest.mark.torch
+
+
+class Wrapper:
+    """Works before and after the step of another optimizer, and is no optimizer itself."""
+
+    def __init__(self, inner: torch.optim.Optimizer, before: Callable[[], object]) -> None:
+        self.inner, self.before, self.param_groups = inner, before, inner.param_groups
+        self.state_dict, self.load_state_dict = inner.state_dict, inner.load_state_dict
+        self.after: Callable[[], object] = lambda: None
+
+    def step(self) -> None:
+        self.before()
+        self.inner.step()
+        self.after()
+
+
+def wrap(one: Guarded, before: Callable[[], object], *, scheduled: bool = False) -> Wrapper:
+    wrapper = Wrapper(one.optimizers[0], before)
+    if scheduled:  # A scheduler binds the class's function, and keeps it on the object.
+        one.gate.remove()
+        vars(wrapper)["step"] = wrapper.step
+    one.gate.guard(Parts((one.model, wrapper.inner, wrapper)))
+    return wrapper
+
+
+def step_through(one: Guarded, wrapper: Wrapper) -> None:
+    one.model(torch.eye(2)).exp().sum().backward()
+    wrapper.step()
+    one.model.zero_grad()
+
+
+@pytest.mark.parametrize("scheduled", [False, True])
+@pytest.mark.parametrize("how", ["pause", "loss"])
+def test_a_wrapper_that_changes_the_weights_first_is_stopped_before_it_does(
+    one: Guarded, how: str, scheduled: bool
+) -> None:
+    plain = Wrapper.step
+    wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(2), scheduled=scheduled)
+    begun: list[str] = []
+    one.gate.on_iteration = lambda _: begun.append("step")
+    for _ in range(3):
+        step_through(one, wrapper)
+    before = one.state()
+    if how == "pause":
+        one.link.begin_step = lambda: "a node arrives"
+    else:
+        one.shut()
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert len(begun) == (3 if how == "pause" else 4)
+    assert one.gate.roll_back() == 3
+    assert one.state() == before
+    assert getattr(wrapper.step, "__func__", None) is Wrapper.step is plain
+
+
+def test_a_wrapper_that_is_stopped_after_it_changed_the_weights_has_lost_the_state(
+    one: Guarded,
+) -> None:
+    wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(2))
+    one.shut()
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert one.gate.roll_back() is None
+
+
+def test_a_wrapper_that_only_reduces_gradients_keeps_the_gate_behind_that(one: Guarded) -> None:
+    wrapper = wrap(one, lambda: None)
+    step_through(one, wrapper)
+    step_through(one, wrapper)
+    before, wrapper.before = one.state(), one.shut
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert one.gate.roll_back() == 2
+    assert one.state() == before
+
+
+@pytest.mark.parametrize("acts_late", [False, True])
+def test_what_a_wrapper_does_after_the_inner_step_is_no_swap(one: Guarded, acts_late: bool) -> None:
+    def halve() -> None:
+        one.model[0].weight.data.mul_(0.5)
+
+    wrapper = wrap(one, lambda: None)
+    step_through(one, wrapper)
+    if acts_late:
+        wrapper.after = halve
+    step_through(one, wrapper)
+    if not acts_late:
+        halve()
+    one.model.eval()
+    assert one.gate.roll_back() == (2 if acts_late else None)
+
+
+@pytest.mark.parametrize("swaps", [False, True])
+def test_a_wrapper_that_changes_one_model_hides_no_swap_of_another(
+    one: Guarded, swaps: bool
+) -> None:
+    wrapper = wrap(one, lambda: None)
+    wrapper.after = partial(one.model[1].weight.data.mul_, 0.5)
+    step_through(one, wrapper)
+    one.model[0].weight.data.mul_(0.5 if swaps else 1)
+    one.model.eval()
+    assert (one.gate.roll_back() is None) is swaps
+
+
+@pytest.mark.parametrize("swaps", [False, True])
+def test_s38_a_trainer_that_changes_the_weights_hides_no_swap(one: Guarded, swaps: bool) -> None:
+    class Trainer:
+        def __init__(self) -> None:
+            self.optimizer = one.optimizers[0]
+
+        def step(self, factor: float) -> None:
+            train(one, "01")
+            one.model[0].weight.data.mul_(factor)
+
+    one.begin()
+    trainer = Trainer()
+    for factor in (0.9999, 0.9999, 0.5):
+        trainer.step(factor)
+    one.model[0].weight.data.mul_(0.9 if swaps else 1)
+    one.model.eval()
+    assert (one.gate.roll_back() is None) is swaps
+
+
+@pytest.mark.parametrize("made", ["before the loop", "in the block"])
+def test_a_scaler_that_was_not_passed_forgets_the_interrupted_step_too(
+    one: Guarded, made: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one.gate.guard(Parts((one.model, *one.optimizers)))
+    if made == "in the block":
+        one.scaler = torch.amp.GradScaler("cpu")
+    else:
+        monkeypatch.setattr(gate, "instances", lambda _: [])  # The heap is frozen.
+    one.scaler.scale(one.model(torch.eye(2)).sum()).backward()
+    one.scaler.unscale_(one.optimizers[0])
+    one.gate.roll_back()
+    one.scaler.scale(one.model(torch.eye(2)).sum()).backward()
+    one.scaler.unscale_(one.optimizers[0])
+
+
+@pytest.mark.parametrize("steps", [1, 3], ids=["undone", "gated"])
+def test_a_wrapper_that_was_not_passed_gets_its_settings_back(one: Guarded, steps: int) -> None:
+    (group,) = one.optimizers[0].param_groups
+    wrapper = Wrapper(one.optimizers[0], lambda: group.update(weight_decay=0))
+    wrapper.after = lambda: group.update(weight_decay=0.5)
+    one.gate.guard(Parts((one.model, wrapper.inner)))
+    for _ in range(steps):
+        step_through(one, wrapper)
+    one.link.begin_step = lambda: "a node arrives"
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert (one.gate.roll_back(), group["weight_decay"]) == (steps, 0.5)
+
+
+def test_the_step_of_a_trainer_keeps_the_gate_behind_its_backward_pass(one: Guarded) -> None:
+    def prepare() -> None:
+        one.optimizers[0].param_groups[0]["lr"] *= 0.5
+        one.model(torch.eye(2)).sum().backward()
+        order.append("backward")
+
+    order: list[str] = []
+    trainer = wrap(one, prepare)
+    one.gate.on_iteration = lambda _: order.append("gate")
+    for _ in range(3):
+        trainer.step()
+    assert order == 3 * ["backward", "gate"]
+
+
+def test_the_next_world_gates_a_known_wrapper_from_its_first_step(one: Guarded) -> None:
+    wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(2))
+    step_through(one, wrapper)
+    one.gate.roll_back()
+    one.gate.guard(Parts((one.model, wrapper.inner)))
+    one.shut()
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert one.gate.roll_back() == 0
+
+
+def test_a_wrapper_that_accumulates_is_paused_only_at_its_inner_step(one: Guarded) -> None:
+    class Accumulating:
+        calls = 0
+
+        def step(self) -> None:
+            self.calls += 1
+            one.optimizers[0].param_groups[0]["lr"] = 0.1 / self.calls
+            if self.calls % 2 == 0:
+                one.optimizers[0].step()
+
+    wrapper, gated = Accumulating(), []
+    vars(wrapper)["inner"] = Wrapper(one.optimizers[0], lambda: None)
+    one.gate.guard(Parts((one.model, one.optimizers[0])))
+    one.gate.on_iteration = lambda _: gated.append(wrapper.calls)
+    for _ in range(8):
+        wrapper.step()
+    assert wrapper in one.gate._wrappers, "it is found through the wrapper between them"
+    assert gated == [2, 4, 6, 8]
