@@ -26,7 +26,7 @@ from rdzv_server.core.rules.phases import Cause, move
 from rdzv_server.core.rules.quorum import ONLY_SPARES, decide, left_over, seats
 from rdzv_server.core.rules.views import missing_names, progress, push_view
 from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.runs import Participant, Phase, Run
+from rdzv_server.core.state.runs import Generation, Participant, Phase, Run
 from rdzv_server.core.state.sessions import Member, Session
 from rdzv_server.core.state.tables import Tables
 
@@ -39,6 +39,9 @@ NAMED_IN_TIMEOUT_MAX = 256
 
 REQUEUE_S = 1.0
 """A join with its own timeout outlasts the run's many times. It wakes the run only this often."""
+
+LISTEN_S = 1.0
+"""A heartbeat settles no run. So a run looks this often whether a silent node has spoken again."""
 
 RETURN_S = 5.0
 """Nodes that found the server read-only or cut off try again within this time."""
@@ -59,24 +62,16 @@ def settle(tables: Tables, run: Run) -> None:
     if run.forming:
         _refuse_if_too_few_left(tables, run)
     wake = [tables.t] if membership.admit_successors(tables, run) else []
+    if run.contested:
+        wake.append(tables.t + LISTEN_S)
     if run.forming:
         ends_at = _try_to_form(tables, run)
         # The wait can be over while the store's port is still being opened. That event will settle
         # the run again. A deadline in the past would fire nonstop and starve the others.
         if ends_at is not None and ends_at > tables.t:
             wake.append(ends_at)
-    if (live := run.live) is not None:
-        generations.answer_joins(tables, live)
-        if live.unanswered:
-            wake.append(tables.t)
-        for member, refusal in launches.refusals(tables, run):
-            generations.refuse_join(tables, run, member, refusal.reply())
-        drains.announce(tables, run)
-        announce_at = _announce(tables, run)
-        if announce_at is not None:
-            wake.append(announce_at)
-        elif not run.announced:
-            _warn_of_duplicate_agents(tables, run)
+    if run.live is not None:
+        wake += _settle_live(tables, run, run.live)
     _end_if_empty(tables, run)
     if not run.forming:
         tcpstore.close_unused(tables, run)
@@ -91,17 +86,33 @@ def settle(tables: Tables, run: Run) -> None:
         tables.deadlines.cancel(("run", run.id, 0))
 
 
+def _settle_live(tables: Tables, run: Run, live: Generation) -> list[float]:
+    """Answer the participants and deal with newcomers. Return the times at which to look again."""
+    generations.answer_joins(tables, live)
+    wake = [tables.t] if live.unanswered else []
+    if (refusals := launches.refusals(tables, run)) is None:
+        wake.append(tables.t + LISTEN_S)
+    for member, refusal in refusals or ():
+        generations.refuse_join(tables, run, member, refusal.reply())
+    drains.announce(tables, run)
+    if (announce_at := _announce(tables, run)) is not None:
+        wake.append(announce_at)
+    elif not run.announced:
+        _warn_of_duplicate_agents(tables, run)
+    return wake
+
+
 def forget(tables: Tables, run: Run) -> None:
     """Drop an ended or closed run after its keep time, unless it is still in use."""
     if run.phase not in (Phase.ENDED, Phase.CLOSED):
         return
     awaits_rejoin = run.kv_in_doubt and run.id in tables.accounts  # Its nodes may be busy.
-    keep_s, failed_s = tables.settings.run_keep_s, tables.writable_at - tables.read_only_at
+    keep_s = tables.settings.run_keep_s
     if run.members or run.has_waiters or awaits_rejoin:
         tables.deadlines.set(("forget", run.id, 0), tables.t + keep_s)
     elif tables.read_only:  # Its clients cannot come in.
         tables.deadlines.set(("forget", run.id, 0), tables.t + max(keep_s, REQUEUE_S))
-    elif tables.t < (until := tables.writable_at + min(keep_s, failed_s)):
+    elif tables.t < (until := tables.writable_at + min(keep_s, tables.last_read_only_s)):
         tables.deadlines.set(("forget", run.id, 0), until)
     else:
         tables.report("run_forgotten", run=run.id, fence=run.fence)
@@ -317,12 +328,17 @@ def _refuse_if_too_few_left(tables: Tables, run: Run) -> None:
 
 
 def _settle_rivals(tables: Tables, run: Run) -> None:
-    """Refuse joins that wait for the rank hint of a node that has since reconnected."""
+    """Refuse joins that wait for the rank hint of a node that has since been heard."""
+    silent = {}
     while run.contested:
-        _, rival = run.contested.popitem()
-        for member in () if rival.session.suspect else rival.heirs:
-            refusal = membership.duplicate_rank(run, member, rival, member.hint)
-            generations.refuse_join(tables, run, member, refusal.reply())
+        node_id, rival = run.contested.popitem()
+        if not rival.session.may_be_dead(tables.t):
+            for member in rival.heirs:
+                refusal = membership.duplicate_rank(run, member, rival, member.hint)
+                generations.refuse_join(tables, run, member, refusal.reply())
+        elif rival.heirs and not rival.session.suspect:
+            silent[node_id] = rival
+    run.contested.update(silent)
 
 
 def _announce(tables: Tables, run: Run) -> float | None:

@@ -266,7 +266,7 @@ def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Ref
     sessions = (member.session for member in run.members.values() if not member.successor)
     left_s = 0.0
     for one in sessions:
-        if not one.suspect and tables.t - one.heard_at < one.lease_s / 2:
+        if not one.may_be_dead(tables.t):
             return mismatch
         # A server that is cut off stops sparing them once it has heard the new node for a while.
         spared_s = silence.VISIT_S + one.lease_s
@@ -283,8 +283,11 @@ def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Ref
     return RefusedUnread(mismatch.code, mismatch.message, action, round(pause_s * 1000))
 
 
-def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]]:
-    """Return the waiting nodes of other launches for which the live generation has no place."""
+def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]] | None:
+    """Return the waiting nodes of other launches for which the live generation has no place.
+
+    None means that this is still open. A replacement often comes before its node counts as lost.
+    """
     generation = run.live
     if generation is None or not generation.launches or not run.joins:
         return []
@@ -297,8 +300,11 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]]:
         if not any(_possibly_same(launch, other) for other in generation.launches)
         if member.join.last is None or not _was_replaced(member, launch, generation)
     ]
-    if not foreign or _may_lose_a_node(run):
+    if not foreign:
         return []
+    working = (m for m in run.members.values() if m.seat is not None and not m.finished)
+    if any(member.session.may_be_dead(tables.t) for member in working):
+        return None
     advice = f"{_OWN_ID} If this node is a spare of that job, add --rdzv-conf=spare=yes."
     refused = []
     for member, launch in foreign:
@@ -318,13 +324,6 @@ def _has_room(run: Run, generation: Generation) -> bool:
     assert run.policy is not None, "a live run without a policy"
     largest = seats(run.policy, run.policy.max_nodes)
     return len(generation.participants) < largest and not generation.finished
-
-
-def _may_lose_a_node(run: Run) -> bool:
-    """A replacement often comes before the node that it replaces counts as lost."""
-    return any(
-        m.session.suspect and m.seat is not None and not m.finished for m in run.members.values()
-    )
 
 
 def same_policy(one: Policy | None, other: Policy) -> bool:

@@ -421,11 +421,12 @@ def _enter(tables: Tables, run: Run, session: Session, ask: msg.Join) -> Member:
 
 
 def _rank_rival(tables: Tables, run: Run, member: Member, hint: int | None) -> Member | None:
-    """Return the disconnected member that holds this rank hint. Refuse if a connected one does."""
+    """Return the member that holds this rank hint and may be dead. Refuse if it is alive."""
     holder = None if hint is None else run.hints.get(hint)
     if holder is None or holder is member or member.drain is not None:
         return None
-    if holder.session.suspect and (len(holder.heirs) < HEIRS_MAX or member.rival is holder):
+    may_wait = len(holder.heirs) < HEIRS_MAX or member.rival is holder
+    if may_wait and holder.session.may_be_dead(tables.t):
         return holder
     if member.join is None and member.seat is None:
         tables.save_hints(member)

@@ -108,6 +108,7 @@ def take_hint(run: Run, member: Member, hint: int | None, rival: Member | None) 
     member.hint, member.rival = hint, rival
     if rival is not None:
         rival.heirs += (member,)
+        _note_suspect(run, rival)
     elif hint is not None:
         run.hints[hint] = member
 

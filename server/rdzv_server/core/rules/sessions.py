@@ -263,7 +263,8 @@ def set_read_only(tables: Tables, reason: str) -> None:
     if reason:
         return
     tables.writable_at = tables.t
-    tables.was_read_only_s += tables.t - tables.read_only_at
+    tables.last_read_only_s = tables.t - tables.read_only_at
+    tables.was_read_only_s += tables.last_read_only_s
     for run in tables.runs.values():
         if run.forming:  # Its waits were paused.
             tables.touch(run)

@@ -266,7 +266,7 @@ class Run:
     hints: IntMap[Member] = field(default_factory=IntMap)
     """The holder of each rank hint."""
     contested: dict[str, Member] = field(default_factory=dict)
-    """Members that have returned while others waited for their rank hint."""
+    """Connected members whose rank hint others wait for."""
     ready_names: dict[str, int] = field(default_factory=dict)
     """The number of ready members with each name or node id."""
     expected_ready: int = 0

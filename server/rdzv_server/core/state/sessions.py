@@ -136,6 +136,10 @@ class Session:
         """True while the session has no connection."""
         return self.dropped_at is not None
 
+    def may_be_dead(self, now: float) -> bool:
+        """A machine that loses power closes no connection. It only misses its heartbeats."""
+        return self.suspect or now - self.heard_at >= self.lease_s / 2
+
     @property
     def is_local(self) -> bool:
         """True on the server's own host. Debian's 127.0.1.1 is reached from 127.0.0.1."""

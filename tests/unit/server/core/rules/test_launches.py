@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Launch, Notice
-from tests.lab import Lab, Node, policy, refused
+from rdzv_server.core.events import StorageTrouble
+from tests.lab import Lab, Node, beat_all, policy, refused
 from tests.unit.server.core.rules.test_history import entries
 
 PLAIN = Launch(user="ann", script="/a/train.py", arguments=b"1")
@@ -96,6 +97,35 @@ def test_a_replacement_waits_while_a_participant_is_disconnected(
     else:
         lab.advance(2)
         assert second.joined is not None
+
+
+@pytest.mark.parametrize("speaks_again", [False, True])
+@pytest.mark.parametrize("storage_failed", [False, True])
+@pytest.mark.parametrize("hinted", [False, True], ids=["another launch", "the same rank"])
+def test_a_replacement_waits_while_a_participant_is_silent(
+    lab: Lab, hinted: bool, storage_failed: bool, speaks_again: bool
+) -> None:
+    rules = policy(2)
+    a, b = (lab.node(n, rules=rules, hint=r, lease_s=10) for r, n in enumerate("ab"))
+    for node in (a, b):
+        node.join(launch=PLAIN)
+    if storage_failed:
+        lab.handle(StorageTrouble("the disk is full"))
+        beat_all(lab, [a], 40)
+        lab.handle(StorageTrouble(""))
+    else:
+        beat_all(lab, [a], 6)
+    new = lab.node("c", rules=rules, hint=1 if hinted else None, lease_s=10)
+    new.join(launch=PLAIN if hinted else OTHER)
+    beat_all(lab, [a, new], 2)
+    assert new.answer is None
+    if speaks_again:
+        beat_all(lab, [a, b, new], 2)
+        assert new.code is (ErrorCode.DUPLICATE_RANK if hinted else ErrorCode.POLICY_MISMATCH)
+    else:
+        beat_all(lab, [a, new], 10)
+        assert a.join(launch=PLAIN).live_fence() == new.live_fence()
+        assert new.rank == 1
 
 
 @pytest.mark.parametrize("least", [1, 3])
