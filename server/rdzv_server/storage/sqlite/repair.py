@@ -28,9 +28,6 @@ _Row = tuple[bytes, int, bytes, bytes]
 VARIED_BYTES_MAX = 256
 """The search around a bad page varies this many bytes of a key. Each costs up to 1,000 queries."""
 
-SPARE_BYTES = 64 * 1024 * 1024
-"""SQLite's cache and the keys need memory beside the values."""
-
 ROWIDS_TRIED = 512
 """Behind a bad page of the table, this many row ids are tried one by one: more than a page holds.
 Then the steps double, and the index finds the rows that they skip.
@@ -104,7 +101,6 @@ def repair(
             return _resume(paths)
         for name in (*paths.kept, paths.shm):
             files.check(name)
-        _check_memory(paths)
         with files.keeping(paths.wal):
             records, report = _recover(paths, layout)
         kept = rewrite(records)
@@ -118,12 +114,6 @@ def repair(
         raise files.translate(error, paths.database, "repair it") from None
     finally:
         lock.release()
-
-
-def _check_memory(paths: Files) -> None:
-    """Raise MemoryError now. While rows are read, it would pass for a sign of damage."""
-    read = filter(_exists, (paths.database, paths.wal, paths.snapshot))
-    bytes(sum(map(os.path.getsize, read)) + SPARE_BYTES)  # The pages are never touched.
 
 
 def _exists(path: str) -> bool:
@@ -158,7 +148,7 @@ class _Salvage:
             self._connection = sqlite3.connect(":memory:")  # every query will fail
         with suppress(*READ_ERRORS):
             # With this, SQLite accepts a file that is shorter than its header claims.
-            self._connection.execute("PRAGMA writable_schema = ON")
+            self._fetch("PRAGMA writable_schema = ON")
             self.meta = schema.read_meta(self._connection)
         try:
             for row in schema.read_rows(self._connection):
@@ -187,7 +177,7 @@ class _Salvage:
     def may_exist(self, key: bytes) -> bool:
         """Read one row. Return False only if the database shows that there is none."""
         with suppress(*READ_ERRORS):
-            row = self._connection.execute(_ROW + "WHERE key = ?", (key,)).fetchone()
+            row = self._fetch(_ROW + "WHERE key = ?", key)
             if row is None:
                 return False
             self.add(*row)
@@ -213,12 +203,16 @@ class _Salvage:
     def close(self) -> None:
         self._connection.close()
 
+    @schema.false_lengths()
+    def _fetch(self, statement: str, *values: object) -> Any:
+        return self._connection.execute(statement, values).fetchone()
+
     def _scan_table(self) -> None:
         """Read the rows without the index of keys, which may be the damaged part."""
         rowid = failures = 0
         while rowid < 1 << 62:
             try:
-                row = self._connection.execute(_TABLE, (rowid,)).fetchone()
+                row = self._fetch(_TABLE, rowid)
             except READ_ERRORS:
                 failures += 1
                 rowid += 1 << max(0, failures - ROWIDS_TRIED)
@@ -239,7 +233,7 @@ class _Salvage:
     def _step(self, direction: str, key: bytes) -> bytes | None:
         """Read the neighboring row and return its key. Known values are not read again."""
         try:
-            row = self._connection.execute(_KEY + direction, (key,)).fetchone()
+            row = self._fetch(_KEY + direction, key)
         except READ_ERRORS:
             if key in self.records:
                 self._edges.append(key)
@@ -248,7 +242,7 @@ class _Salvage:
             return None
         if row[0] not in self.records and row[0] not in self._seen:
             with suppress(*READ_ERRORS):
-                self.add(*self._connection.execute(_ROW + direction, (key,)).fetchone())
+                self.add(*self._fetch(_ROW + direction, key))
         self._seen.add(row[0])
         return cast(bytes, row[0])
 

@@ -4,8 +4,8 @@ import os
 import secrets
 import sqlite3
 from binascii import unhexlify
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from itertools import chain
 from typing import Any
 
@@ -112,10 +112,24 @@ class DamageError(Exception):
     """The content of a table is invalid."""
 
 
-READ_ERRORS = (sqlite3.Error, DamageError, ValueError, MemoryError)
-"""Reading a damaged file raises these. A wrong length can make SQLite report a lack of memory."""
+READ_ERRORS = (sqlite3.Error, DamageError, ValueError)
+"""Reading a damaged file raises these."""
+
+ENOUGH_BYTES = 256 * 1024 * 1024
+"""With this much memory, SQLite can read any true row."""
 
 
+@contextmanager
+def false_lengths() -> Iterator[None]:
+    """A false length can make SQLite report a lack of memory. Tell that from a real lack."""
+    try:
+        yield
+    except MemoryError:
+        bytes(ENOUGH_BYTES)  # This raises again if memory is short. The pages are never touched.
+        raise DamageError("a length in the file is false") from None
+
+
+@false_lengths()
 def connect(
     path: str, *, writing: bool, busy_s: float = 5.0, options: str = ""
 ) -> sqlite3.Connection:
@@ -146,6 +160,7 @@ def connect_immutable(path: str) -> sqlite3.Connection:
     return connect(path, writing=False, options="&immutable=1")
 
 
+@false_lengths()
 def connect_without_room(paths: Files) -> sqlite3.Connection:
     """Open a read-only connection that needs no disk space.
 
@@ -238,6 +253,7 @@ def read_version(connection: sqlite3.Connection) -> int:
     return version
 
 
+@false_lengths()
 def check_structure(connection: sqlite3.Connection) -> None:
     """Find damage that the checksums miss, such as a page that is both free and in use."""
     found = connection.execute("PRAGMA integrity_check(1)").fetchall()[0][0]
@@ -245,6 +261,7 @@ def check_structure(connection: sqlite3.Connection) -> None:
         raise DamageError(" ".join(found.decode("utf-8", "replace").split()))
 
 
+@false_lengths()
 def read_meta(connection: sqlite3.Connection) -> Meta:
     """Return the verified meta row, or raise `DamageError`."""
     found = connection.execute(
@@ -269,8 +286,11 @@ def read_meta(connection: sqlite3.Connection) -> Meta:
     raise DamageError("the meta row does not match its checksum")
 
 
-def read_rows(connection: sqlite3.Connection) -> Iterable[tuple[bytes, int, bytes, bytes]]:
-    return connection.execute("SELECT key, number, checksum, value FROM records ORDER BY key")
+def read_rows(connection: sqlite3.Connection) -> Iterator[tuple[bytes, int, bytes, bytes]]:
+    with false_lengths():
+        rows = connection.execute("SELECT key, number, checksum, value FROM records ORDER BY key")
+        # `yield from rows` would close the cursor, which raises if the database is closed already.
+        yield from iter(rows.fetchone, None)
 
 
 def _row(meta: Meta) -> tuple[int, int, int, bytes, bytes, bytes, bytes]:

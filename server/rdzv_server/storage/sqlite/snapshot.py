@@ -76,7 +76,7 @@ class Snapshotter:
             files.sync_directory(Path(new).parent)
             self._copied = meta
             self._damaged.clear()
-        except (OSError, StorageError, *schema.READ_ERRORS) as error:
+        except (OSError, MemoryError, StorageError, *schema.READ_ERRORS) as error:
             if isinstance(error, schema.READ_ERRORS) and (reason := self._find_damage()):
                 self._damaged.set()
                 text = f"the next start will fail: stop the server, then {files.REPAIR}"
@@ -84,7 +84,8 @@ class Snapshotter:
                     "storage_damaged", "error", place=self._database, reason=reason, text=text
                 )
             elif not self._stopping.is_set():
-                log.event("snapshot_failed", "warning", place=self._path, reason=str(error))
+                reason = str(error) or "out of memory"
+                log.event("snapshot_failed", "warning", place=self._path, reason=reason)
 
     def _run(self) -> None:
         wait_s = FIRST_S
@@ -105,6 +106,8 @@ class Snapshotter:
             return str(error) if cause == "corrupt" else ""
         except schema.READ_ERRORS as error:
             return str(error)
+        except MemoryError:
+            pass
         return ""
 
     def _copy(self, path: str) -> None:

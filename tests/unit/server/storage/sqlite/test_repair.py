@@ -1,13 +1,14 @@
 """Repairs, and the snapshots that they fall back on."""
 
 import errno
+import itertools
 import os
 import random
 import sqlite3
 import threading
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -40,14 +41,46 @@ def names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
 
 
-def test_s27_a_repair_without_enough_memory_changes_nothing(
+def fail_to_read(monkeypatch: pytest.MonkeyPatch, at: int) -> Iterator[int]:
+    """Make SQLite report a lack of memory for one row. Return the count of all rows read."""
+    count, connect = itertools.count(), schema.connect
+
+    def read(_: sqlite3.Cursor, row: tuple[object, ...]) -> tuple[object, ...]:
+        if next(count) == at:
+            raise MemoryError
+        return row
+
+    def connect_failing(path: str, *, writing: bool, options: str = "") -> sqlite3.Connection:
+        connection = connect(path, writing=writing, options=options)
+        connection.row_factory = None if writing else read
+        return connection
+
+    monkeypatch.setattr(schema, "connect", connect_failing)
+    return count
+
+
+def test_s27_a_repair_that_lacks_memory_at_any_row_changes_nothing(data: Path) -> None:
+    store, _ = opened(data)
+    take_snapshot(store)
+    store.close()
+    flip(data / NAME, (data / NAME).read_bytes().index(b"R" * 100) + 20)
+    before = {name: (data / name).read_bytes() for name in names(data) if "lock" not in name}
+    for at in itertools.count():
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(schema, "ENOUGH_BYTES", 1 << 62)
+            count = fail_to_read(patch, at)
+            with suppress(MemoryError):
+                assert repaired(data).lossless
+                break
+        assert before == {name: (data / name).read_bytes() for name in before}
+    assert next(count) == at > 2 * len(RECORDS), "it finished only once no row failed"
+
+
+def test_a_repair_reads_on_behind_a_false_length(
     data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before = names(data)
-    monkeypatch.setattr(repair, "SPARE_BYTES", 1 << 62)
-    with pytest.raises(MemoryError):
-        repaired(data)
-    assert (names(data), held(data)) == (before, RECORDS)
+    fail_to_read(monkeypatch, 2)
+    assert repaired(data).lossless
 
 
 def test_s27_a_repair_keeps_intact_records_and_reports_the_rest(data: Path) -> None:
