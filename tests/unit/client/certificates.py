@@ -3,6 +3,7 @@
 import datetime
 import ssl
 from pathlib import Path
+from unittest.mock import patch
 
 import trustme
 
@@ -17,9 +18,12 @@ DAY = datetime.timedelta(days=1)
 class Authority:
     """A certificate authority that writes its files to `folder`."""
 
-    def __init__(self, folder: Path, name: str = "ca") -> None:
+    def __init__(
+        self, folder: Path, name: str = "ca", until: datetime.datetime | None = None
+    ) -> None:
         self._folder, self._name, self._count = folder, name, 0
-        self.ca = trustme.CA()
+        with patch.object(trustme, "DEFAULT_EXPIRY", until or trustme.DEFAULT_EXPIRY):
+            self.ca = trustme.CA()
         self.file = str(folder / f"{name}.pem")
         self.ca.cert_pem.write_to_path(self.file)
 

@@ -131,7 +131,7 @@ def _check_settings(target: Target, run: str) -> Iterator[Finding]:
         else:
             fix = "Renew it. Running jobs read the new file when they reconnect."
             for path, at in expiries.items():
-                whose = "this node's" if path == credentials.tls_cert else "the authority's"
+                whose = "this node's" if path == credentials.tls_cert else "the newest authority's"
                 yield server.check_expiry("TLS files", whose, at, fix)
 
 

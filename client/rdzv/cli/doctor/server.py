@@ -1,9 +1,11 @@
 """Checks the way to one server layer by layer, and then the server's own health."""
 
+import contextlib
 import socket
 import ssl
 import time
 from collections.abc import Iterator
+from typing import Any
 
 from rdzv import interfaces, options
 from rdzv.cli import show
@@ -83,7 +85,7 @@ def _check_tls(sock: socket.socket, to: Endpoint, target: Target) -> Finding:
     sock.settimeout(target.timeout_s)
     try:
         with tls.ClientTls(target.credentials).handshake(sock, to.host) as encrypted:
-            until = str((encrypted.getpeercert() or {})["notAfter"])
+            chain = _verified_chain(encrypted)
     except TimeoutError:
         fix = (
             "Check that a running rdzv-server has this port. If so, large packets may be lost: "
@@ -92,8 +94,21 @@ def _check_tls(sock: socket.socket, to: Endpoint, target: Target) -> Finding:
         return Finding("TLS", "failed", "the handshake got no answer", fix)
     except OSError as error:
         return Finding("TLS", "failed", transport.reason(error), tls.ACTION)
-    fix = "Renew it. The server reloads it without a restart."
-    return check_expiry("TLS", "the server's", ssl.cert_time_to_seconds(until), fix)
+    ends = [ssl.cert_time_to_seconds(one["notAfter"]) for one in chain]
+    if ends[0] == min(ends):
+        fix = "Renew it. The server reloads it without a restart."
+        return check_expiry("TLS", "the server's", ends[0], fix)
+    subject = dict(pair for part in chain[ends.index(min(ends))]["subject"] for pair in part)
+    whose = f"the server's certificate comes from {subject.get('commonName', 'an authority')!r}"
+    fix = "Give the server a certificate from a newer authority, and put that one into tls_ca."
+    return check_expiry("TLS", f"{whose}, whose own", min(ends), fix)
+
+
+def _verified_chain(encrypted: ssl.SSLSocket) -> list[Any]:
+    """Return the server's certificate and its issuers. `tls_ca` may hold others too."""
+    with contextlib.suppress(AttributeError):  # The public method of Python 3.13 gives no dates.
+        return [one.get_info() for one in vars(encrypted)["_sslobj"].get_verified_chain()]
+    return [encrypted.getpeercert()]
 
 
 def check_expiry(check: str, whose: str, expires_at: float, fix: str) -> Finding:

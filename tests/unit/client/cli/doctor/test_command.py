@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from rdzv.cli import commands
-from tests.unit.client.certificates import Authority
+from tests.unit.client.certificates import DAY, NOW, Authority, server_context
 from tests.unit.client.fake_server import FakeServer
 
 
@@ -79,3 +79,18 @@ def test_the_dates_of_the_authority_and_of_the_nodes_certificate_are_checked(
     line = f"--server 127.0.0.1:1 --tls-ca {ca} --tls-cert {cert} --tls-key {key} doctor -o json"
     rows = json.loads(CliRunner().invoke(commands.command, line).output)["checks"]
     assert [row["result"] for row in rows if row["check"] == "TLS files"] == [result] * 2
+
+
+def test_the_authority_that_the_server_uses_is_checked_although_a_newer_one_is_trusted(
+    tmp_path: Path,
+) -> None:
+    old, new = Authority(tmp_path, "old", until=NOW + 2 * DAY), Authority(tmp_path, "new")
+    both = tmp_path / "both.pem"
+    both.write_bytes(old.ca.cert_pem.bytes() + new.ca.cert_pem.bytes())
+    results = []
+    for authority in (old, new):
+        with FakeServer(tls=server_context(authority.issue("127.0.0.1"))) as server:
+            line = f"--server {server.address} --tls-ca {both} doctor -o json"
+            rows = json.loads(CliRunner().invoke(commands.command, line).output)["checks"]
+        results += [row["result"] for row in rows if row["check"] == "TLS"]
+    assert results == ["warning", "ok"]
