@@ -59,6 +59,17 @@ def callers_of_step() -> list[object]:
     return [one.f_locals.get(code.co_varnames[0]) for one, code in codes if code.co_argcount]
 
 
+def _is_closure(given: object) -> bool:
+    return callable(given) and not isinstance(given, torch.nn.Module)
+
+
+class _Counts(NamedTuple):
+    """These show what a call has done: a forward pass, or a step of the inner optimizer."""
+
+    nodes: int
+    inner_steps: int
+
+
 class _Call(NamedTuple):
     """A wrapper's step, from its beginning until the inner step has ended."""
 
@@ -94,6 +105,7 @@ class OuterSteps:
         self._habits = habits
         self._call: _Call | None = None
         self._gated: Optimizer | None = None
+        self._inner_steps = 0
 
     @contextlib.contextmanager
     def watching(self, wrapper: Any) -> Iterator[None]:
@@ -111,9 +123,9 @@ class OuterSteps:
                 return call()
             # A closure or a batch means collectives, which must come before the gate.
             given = [x for x in (*args, *kwargs.values()) if x is not None]
-            nodes = self._begin(id(one), is_plain=not given)
+            began = self._begin(id(one), is_plain=not given)
             result = call()
-            self._end(None if any(map(callable, given)) else nodes)
+            self._end(began, has_closure=any(map(_is_closure, given)))
             return result
 
         holder.step = replacement = MethodType(watched, wrapper) if on_object else watched
@@ -137,6 +149,7 @@ class OuterSteps:
 
     def note_inner_step(self) -> None:
         self._call = None
+        self._inner_steps += 1
 
     def roll_back(self) -> bool:
         """Undo the settings of a wrapper's unfinished step. Return True if it has torn weights."""
@@ -152,26 +165,28 @@ class OuterSteps:
         return call if call is not None and call.nodes == autograd_nodes() else None
 
     @torch.compiler.disable
-    def _begin(self, wrapper: int, *, is_plain: bool) -> int:
-        """Return the number of autograd nodes so far."""
-        if not is_plain or self._plain_call() is not None:  # The outermost wrapper counts.
-            return autograd_nodes()
-        if (inner := self._habits.get(wrapper)) is not None:
-            self._enter_gate(inner)
-        self._before_call.note()
-        groups = (group for one in self._optimizers for group in one.param_groups)
-        self._call = _Call(wrapper, autograd_nodes(), [(one, dict(one)) for one in groups])
-        self._gated = inner
-        return self._call.nodes
+    def _begin(self, wrapper: int, *, is_plain: bool) -> _Counts:
+        if is_plain and self._plain_call() is None:  # The outermost wrapper counts.
+            if (inner := self._habits.get(wrapper)) is not None:
+                self._enter_gate(inner)
+            self._before_call.note()
+            groups = (group for one in self._optimizers for group in one.param_groups)
+            self._call = _Call(wrapper, autograd_nodes(), [(one, dict(one)) for one in groups])
+            self._gated = inner
+        return _Counts(autograd_nodes(), self._inner_steps)
 
     @torch.compiler.disable
-    def _end(self, nodes: int | None) -> None:
-        """`nodes` is None if a closure may have made the forward pass."""
+    def _end(self, began: _Counts, *, has_closure: bool) -> None:
         if self._call is not None:
             self._habits[self._call.wrapper] = None
-        self._call = self._gated = None
-        for witness in self._after_step:
-            if nodes not in (None, autograd_nodes()):  # What a trainer has changed is to stay.
+        if began.inner_steps == self._inner_steps:
+            # It may be a trainer's validation, for which the script has put in other weights.
+            if self._plain_call() is not None and self._before_call.changed():
+                self.changed_late.add(self._after_step[0])
+        elif began.nodes != autograd_nodes() and not has_closure:
+            for witness in self._after_step:  # What a trainer has changed is to stay.
                 witness.note()
-            elif witness not in self.changed_late and witness.changed():
-                self.changed_late.add(witness)
+        else:
+            unknown = [one for one in self._after_step if one not in self.changed_late]
+            self.changed_late.update(one for one in unknown if one.changed())
+        self._call = self._gated = None

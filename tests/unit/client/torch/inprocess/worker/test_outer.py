@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -209,3 +210,41 @@ def test_a_wrapper_that_accumulates_is_paused_only_at_its_inner_step(one: Guarde
         wrapper.step()
     assert wrapper in one.gate._wrappers, "it is found through the wrapper between them"
     assert gated == [2, 4, 6, 8]
+
+
+@pytest.mark.parametrize("swaps_back", [False, True])
+@pytest.mark.parametrize("with_graph", [False, True])
+@pytest.mark.parametrize("given", ["nothing", "a batch", "a model"])
+def test_s38_a_trainer_whose_step_also_validates_neither_hides_nor_feigns_a_swap(
+    one: Guarded, given: str, with_graph: bool, swaps_back: bool
+) -> None:
+    class Trainer:
+        def __init__(self) -> None:
+            self.optimizer = one.optimizers[0]
+
+        def step(self, *_: object) -> None:
+            if one.model.training:
+                train(one, "01")
+                one.model[0].weight.data.mul_(0.999)
+            else:
+                with torch.set_grad_enabled(with_graph):
+                    one.model(torch.eye(2))
+
+    trainer = Trainer()
+    arguments: dict[str, list[object]] = {"a batch": [1], "a model": [one.model]}
+    for _ in range(3):
+        trainer.step(*arguments.get(given, []))
+    one.model[0].weight.data.mul_(0.5)
+    one.model.eval()
+    trainer.step(*arguments.get(given, []))
+    one.model[0].weight.data.mul_(2 if swaps_back else 1)
+    assert (one.gate.roll_back() is not None) is swaps_back
+
+
+def test_a_wrapper_may_change_the_weights_in_a_step_that_it_does_not_pass_on(one: Guarded) -> None:
+    wrapper = wrap(one, lambda: None)
+    step_through(one, wrapper)
+    wrapper.inner = Mock(step=partial(one.model[0].weight.data.mul_, 0.5))
+    step_through(one, wrapper)
+    one.model.eval()
+    assert one.gate.roll_back() is not None
