@@ -111,7 +111,7 @@ def forget(tables: Tables, run: Run) -> None:
     if run.members or run.has_waiters or awaits_rejoin:
         tables.deadlines.set(("forget", run.id, 0), tables.t + keep_s)
     elif tables.read_only:  # Its clients cannot come in.
-        tables.deadlines.set(("forget", run.id, 0), tables.t + max(keep_s, REQUEUE_S))
+        tables.deadlines.set(("forget", run.id, 0), tables.t + RETURN_S)
     elif tables.t < (until := tables.writable_at + min(keep_s, tables.last_read_only_s)):
         tables.deadlines.set(("forget", run.id, 0), until)
     else:

@@ -204,6 +204,12 @@ def _awaited_are_gone(run: Run, now: float) -> bool:
     )
 
 
+def _only_suspects_have_state(run: Run) -> bool:
+    """A world without them would go back to the checkpoint, and outdate what they bring back."""
+    ready = (one.has_state and one.ready for one in run.joins.values())
+    return any(one.has_state for one in run.suspects.values()) and not any(ready)
+
+
 def _all_overdue(run: Run, now: float) -> bool:
     ready = (m.session for m in run.joins.values() if m.kind in READY)
     return all(now - session.heard_at > session.lease_s / 2 for session in ready)
@@ -215,6 +221,7 @@ def roster_of(run: Run, now: float, joins_end_at: float, *, read_only: bool) -> 
     enough = run.policy is not None and tally.ready >= run.policy.min_nodes
     missing = len(run.expected) - run.expected_ready
     missing_from_copy = _missing_from_copy(run) if enough else 0
+    are_gone = run.elastic and not read_only and _awaited_are_gone(run, now)
     return Roster(
         tally=tally,
         candidates=lambda: [
@@ -242,7 +249,7 @@ def roster_of(run: Run, now: float, joins_end_at: float, *, read_only: bool) -> 
         leaving=run.leaving,
         returning=_returning(run) if has_spares else missing_from_copy,
         leftovers=run.domains.leftovers,
-        skip_awaited=run.elastic and not read_only and _awaited_are_gone(run, now),
+        skip_awaited=are_gone and not _only_suspects_have_state(run),
         unheard=enough and run.elastic and not tally.ready_prior and _all_overdue(run, now),
         saving_until=saves.awaited_until(run) if enough else 0.0,
     )

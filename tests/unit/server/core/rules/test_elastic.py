@@ -411,3 +411,25 @@ def test_s28_no_world_skips_a_disconnected_survivor_while_the_storage_fails(
     if returns:
         join(survivor)
     assert len(some(lab.run().live).participants) == 1 + returns
+
+
+@pytest.mark.parametrize("returns", [False, True])
+@pytest.mark.parametrize("storage_failed", [False, True])
+def test_l13_no_world_skips_the_last_node_with_the_state_before_it_is_lost(
+    lab: Lab, storage_failed: bool, returns: bool
+) -> None:
+    survivor, restarted = training(lab, policy(1, 2), "a", "b")
+    if storage_failed:
+        lab.handle(StorageTrouble("the disk is full"))
+    join(restarted, workers="starting")
+    join(restarted)
+    survivor.lose()
+    if storage_failed:
+        lab.handle(StorageTrouble(""))
+    lab.advance(1.5 if storage_failed else 0.1)
+    assert lab.run().live is None
+    if returns:
+        join(survivor.resume())
+    else:
+        beat_all(lab, [restarted], 6)
+    assert len(some(lab.run().live).participants) == 1 + returns
