@@ -185,7 +185,7 @@ class OuterSteps:
                 self.changed_late.add(self._after_step[0])
         elif began.nodes != autograd_nodes() and not has_closure:
             for witness in self._after_step:  # What a trainer has changed is to stay.
-                witness.note()
+                witness.note_lasting()
         else:
             unknown = [one for one in self._after_step if one not in self.changed_late]
             self.changed_late.update(one for one in unknown if one.changed())

@@ -67,6 +67,7 @@ class Witness:
         )
         self.is_table = self.weight in tables
         self.sample = self.read()
+        self._lasting: list[torch.Tensor] = []
 
     def read(self) -> torch.Tensor:
         if not is_readable(self.weight):
@@ -74,13 +75,19 @@ class Witness:
         return first_values(self.weight, SAMPLE_VALUES).clone()
 
     def note(self) -> None:
-        self.sample = self.read()
+        self.sample, self._lasting = self.read(), []
+
+    def note_lasting(self) -> None:
+        """The script has changed the weights since the step, and these are no swap either."""
+        self._lasting = [self.read()]
 
     def changed(self) -> bool:
-        now = self.read()
-        if now.shape != self.sample.shape:
-            return False
-        return not (_same(now, self.sample.to(now)) | (now == 0)).all()  # Pruning is no swap.
+        return _differs(self.read(), self.sample)
+
+    def is_foreign(self, least: float) -> bool:
+        """Return True if the values are at least this far from all that the model may have."""
+        now, known = self.read(), (self.sample, *self._lasting)
+        return all(_differs(now, one) and _distance(now, one) >= least for one in known)
 
 
 def witnesses_of(parts: Parts) -> list[Witness]:
@@ -206,10 +213,7 @@ class Modes:
             if witness in excused:
                 continue
             usual = max((_distance(*pair) for pair in samples), default=0.0)
-            if (
-                witness.changed()
-                and _distance(witness.read(), witness.sample) >= SWAP_RATIO * usual
-            ):
+            if witness.is_foreign(SWAP_RATIO * usual):
                 return True
         return False
 
@@ -258,6 +262,11 @@ class Types:
                 adopt_layout(weight, layout)
                 adopt_layout(weight.grad, layout)
         adopt_buffer_types(self._parts.all_modules, floats, self._buffers)
+
+
+def _differs(now: torch.Tensor, before: torch.Tensor) -> bool:
+    """Pruning is no swap."""
+    return now.shape == before.shape and not (_same(now, before.to(now)) | (now == 0)).all()
 
 
 def _distance(now: torch.Tensor, before: torch.Tensor) -> float:

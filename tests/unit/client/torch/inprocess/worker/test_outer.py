@@ -1,5 +1,6 @@
 """Steps that a wrapper or a trainer makes around the step of an optimizer."""
 
+import copy
 from collections.abc import Callable
 from functools import partial
 from unittest.mock import Mock
@@ -248,3 +249,47 @@ def test_a_wrapper_may_change_the_weights_in_a_step_that_it_does_not_pass_on(one
     step_through(one, wrapper)
     one.model.eval()
     assert one.gate.roll_back() is not None
+
+
+@pytest.mark.usefixtures("watched_models")
+@pytest.mark.parametrize("validates", ["inside", "afterwards"])
+@pytest.mark.parametrize("change", ["none", "decay", "back to the best", "swap"])
+def test_the_name_of_a_trainers_method_does_not_change_what_is_undone(
+    one: Guarded, change: str, validates: str
+) -> None:
+    class Trainer:
+        def __init__(self) -> None:
+            self.optimizer = one.optimizers[0]
+
+        def run(self, is_last: bool) -> None:
+            train(one, "01")
+            if change == "decay":
+                one.model[0].weight.data.mul_(0.99)
+            if is_last and change == "back to the best":
+                one.model.load_state_dict(best)
+            if is_last and validates == "inside":
+                validate()
+
+        def step(self, is_last: bool) -> None:
+            self.run(is_last)
+
+    def validate() -> None:
+        if change == "swap":
+            one.model[0].weight.data.mul_(0.5)
+        one.model.train(change == "back to the best")
+        raise ConnectionResetError
+
+    def iterate(method: Callable[[bool], None]) -> None:
+        for at in range(4):
+            method(at == 3)
+        validate()
+
+    best, outcomes = copy.deepcopy(one.model.state_dict()), []
+    for method in (Trainer().run, Trainer().step):
+        one.model.train()
+        one.begin()
+        with pytest.raises(ConnectionResetError):
+            iterate(method)
+        is_lost = one.gate.roll_back() is None
+        outcomes.append((is_lost, torch.equal(one.model[1].running_mean, best["1.running_mean"])))
+    assert outcomes == [(change == "swap", change == "back to the best")] * 2
