@@ -119,7 +119,7 @@ def _while_live(
         return Reason.NEWCOMERS_CONNECTING, names
     if launches.mixture(live):
         return Reason.MIXED_LAUNCHES, []
-    held = run.flaps.holds(tables.t)
+    held = run.flaps.holds(tables.t) and launches.has_room(run, live)
     if recent_restarts >= RESTARTS_OFTEN:  # A hold begins after that many too.
         return Reason.NEWCOMERS_HELD if held and run.joins else Reason.RESTARTS_OFTEN, []
     if not live.finished and not live.elastic and tables.t - live.formed_at < STARTING_S:

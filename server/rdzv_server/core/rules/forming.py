@@ -131,7 +131,9 @@ def time_out_join(tables: Tables, session: Session) -> None:
     assert policy is not None, "a join without a policy"
     tables.touch(run)
     # A newcomer in a hurry must not push out survivors who are on their way back.
-    may_hurry = member.ready and (member.seat is not None or not run.counts.awaited_prior)
+    # Nor may any node while the storage fails, because the survivors have not been told.
+    has_right = member.seat is not None and not tables.read_only
+    may_hurry = member.ready and (has_right or not run.counts.awaited_prior)
     if run.min_met_at is not None and may_hurry and not join.hurried:
         join.hurried = True
         run.min_met_at -= max(REJOIN_S, policy.last_call_timeout_ms / 1000)

@@ -291,7 +291,7 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]] | None:
     generation = run.live
     if generation is None or not generation.launches or not run.joins:
         return []
-    if _has_room(run, generation):
+    if has_room(run, generation):
         return []
     foreign = [
         (member, launch)
@@ -320,7 +320,7 @@ def _was_replaced(member: Member, launch: Launch, generation: Generation) -> boo
     return any(same_command(launch, heir) for heir in heirs)
 
 
-def _has_room(run: Run, generation: Generation) -> bool:
+def has_room(run: Run, generation: Generation) -> bool:
     assert run.policy is not None, "a live run without a policy"
     largest = seats(run.policy, run.policy.max_nodes)
     return len(generation.participants) < largest and not generation.finished

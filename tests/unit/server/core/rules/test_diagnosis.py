@@ -191,6 +191,11 @@ def test_a_hold_is_named_instead_of_its_restarts_once_a_node_waits(lab: Lab) -> 
     assert found(lab).code == "RestartsOften"
     lab.node("b", rules=rules).join()
     assert (found(lab).code, found(lab).recent_restarts) == ("NewcomersHeld", 3)
+    lab.node("c", rules=rules).join()
+    steady.leave("failed")
+    lab.node("standby", rules=rules).join()
+    assert lab.run().flaps.holds(lab.now)
+    assert found(lab).code == "RestartsOften", "a full world keeps nobody out by the hold"
 
 
 def test_a_node_whose_token_was_refused_is_shown_until_it_resumes(lab: Lab) -> None:

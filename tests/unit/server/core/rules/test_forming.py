@@ -702,3 +702,11 @@ def test_s28_a_run_is_not_forgotten_while_its_clients_are_kept_out() -> None:
     assert RUN in lab.core.tables.runs
     lab.advance(2)
     assert RUN not in lab.core.tables.runs
+
+
+def test_s28_a_join_in_a_hurry_pushes_out_no_survivor_that_could_not_be_told(lab: Lab) -> None:
+    a, _ = lab.world("a", "b", rules=policy(1, 2))
+    lab.handle(StorageTrouble("the disk is full"))
+    a.join(timeout_ms=1000)
+    lab.advance(3)
+    assert a.code is ErrorCode.JOIN_TIMEOUT
