@@ -60,6 +60,8 @@ def _check_members(tables: Tables, run: Run) -> None:
         assert holder.hint == hint, "a rank hint without its holder"
         assert run.members.get(holder.node_id) is holder, "a rank hint of a node that is gone"
     for member in run.members.values():
+        if member.hint is not None and member.rival is None:
+            assert run.hints.get(member.hint) is member, "two hold one rank hint"
         assert all(heir.rival is member for heir in member.heirs), "an heir of somebody else"
         assert member.rival is None or member in member.rival.heirs, "an heir that is not listed"
 

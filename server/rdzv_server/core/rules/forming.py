@@ -107,13 +107,12 @@ def forget(tables: Tables, run: Run) -> None:
     if run.phase not in (Phase.ENDED, Phase.CLOSED):
         return
     awaits_rejoin = run.kv_in_doubt and run.id in tables.accounts  # Its nodes may be busy.
-    keep_s = tables.settings.run_keep_s
     if run.members or run.has_waiters or awaits_rejoin:
-        tables.deadlines.set(("forget", run.id, 0), tables.t + keep_s)
+        tables.deadlines.set(("forget", run.id, 0), tables.t + tables.settings.run_keep_s)
     elif tables.read_only:  # Its clients cannot come in.
         tables.deadlines.set(("forget", run.id, 0), tables.t + RETURN_S)
-    elif tables.t < (until := tables.writable_at + min(keep_s, tables.last_read_only_s)):
-        tables.deadlines.set(("forget", run.id, 0), until)
+    elif tables.t < tables.runs_kept_until:
+        tables.deadlines.set(("forget", run.id, 0), tables.runs_kept_until)
     else:
         tables.report("run_forgotten", run=run.id, fence=run.fence)
         tables.forget_run(run)

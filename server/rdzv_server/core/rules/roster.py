@@ -101,6 +101,8 @@ def leave(run: Run, member: Member) -> None:
 
 def take_hint(run: Run, member: Member, hint: int | None, rival: Member | None) -> None:
     """Record a join's rank hint. If a rival holds it, it takes effect once the rival is gone."""
+    if member.drain is None and hint is not None and run.hints.get(hint) is member:
+        return  # Releasing it would pass it on.
     release_hint(run, member)
     if member.drain is not None:  # Its replacement may ask for the same hint.
         member.drained_hint = hint

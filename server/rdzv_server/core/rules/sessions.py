@@ -263,8 +263,10 @@ def set_read_only(tables: Tables, reason: str) -> None:
     if reason:
         return
     tables.writable_at = tables.t
-    tables.last_read_only_s = tables.t - tables.read_only_at
-    tables.was_read_only_s += tables.last_read_only_s
+    failed_s = tables.t - tables.read_only_at
+    tables.was_read_only_s += failed_s
+    kept_until = tables.t + min(failed_s, tables.settings.run_keep_s)
+    tables.runs_kept_until = max(tables.runs_kept_until, kept_until)
     for run in tables.runs.values():
         if run.forming:  # Its waits were paused.
             tables.touch(run)

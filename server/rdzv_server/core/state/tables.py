@@ -159,8 +159,10 @@ class Tables:
     """The work that the deadlines of this tick have caused. See `CLEANED_UP_PER_STEP`."""
     read_only_at = writable_at = float("-inf")
     """The times at which the storage last failed, and last recovered."""
-    last_read_only_s = was_read_only_s = 0.0
-    """The length of the last failure that has ended, and the sum of all."""
+    was_read_only_s = 0.0
+    """The sum of the failures that have ended."""
+    runs_kept_until = 0.0
+    """Until then no run is forgotten, because a failure has kept its clients out."""
     thawing_until = 0.0
     """Until then, a connection that closes may be one that its client gave up during a stall."""
     crowded_until = 0.0

@@ -698,7 +698,10 @@ def test_s28_a_run_is_not_forgotten_while_its_clients_are_kept_out() -> None:
     lab.handle(StorageTrouble("the disk is full"))
     lab.advance(39)
     lab.handle(StorageTrouble(""))
-    lab.advance(19)
+    lab.handle(StorageTrouble("a commit is slow"))
+    lab.advance(1)
+    lab.handle(StorageTrouble(""))
+    lab.advance(18)
     assert RUN in lab.core.tables.runs
     lab.advance(2)
     assert RUN not in lab.core.tables.runs
@@ -710,3 +713,19 @@ def test_s28_a_join_in_a_hurry_pushes_out_no_survivor_that_could_not_be_told(lab
     a.join(timeout_ms=1000)
     lab.advance(3)
     assert a.code is ErrorCode.JOIN_TIMEOUT
+
+
+@pytest.mark.parametrize("storage_fails", [False, True])
+def test_s28_a_node_that_gives_up_on_a_failing_storage_starts_no_hold(
+    lab: Lab, storage_fails: bool
+) -> None:
+    rules = policy(1, 2, last_call_s=0)
+    (steady,) = lab.world("a", rules=rules)
+    if storage_fails:
+        lab.handle(StorageTrouble("the disk is full"))
+    for number in range(3):
+        impatient = lab.node(f"b{number}", rules=rules).join()
+        steady.join()
+        impatient.leave("drained")
+        steady.join()
+    assert lab.run().flaps.holds(lab.now) is not storage_fails

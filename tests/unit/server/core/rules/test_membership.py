@@ -185,6 +185,16 @@ def test_a_rank_hint_stays_with_a_suspect_that_comes_back(lab: Lab) -> None:
     assert a.joined is not None
 
 
+def test_a_rank_hint_stays_with_a_silent_node_whose_first_word_is_a_join(lab: Lab) -> None:
+    rules = policy(2, 3, last_call_s=0)
+    a, b = (lab.node(n, rules=rules, hint=r, lease_s=10).join() for r, n in enumerate("ab"))
+    beat_all(lab, [a], 6)
+    new = lab.node("b2", rules=rules, hint=1).join()
+    a.join()
+    b.join()
+    assert (new.code, b.rank) == (ErrorCode.DUPLICATE_RANK, 1)
+
+
 def test_finishing_frees_the_rank_hint(lab: Lab) -> None:
     rules = policy(2, 3)
     a, b = lab.node("a", rules=rules, hint=0).join(), lab.node("b", rules=rules, hint=1).join()
