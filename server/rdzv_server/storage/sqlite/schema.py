@@ -258,6 +258,8 @@ def check_structure(connection: sqlite3.Connection) -> None:
     """Find damage that the checksums miss, such as a page that is both free and in use."""
     found = connection.execute("PRAGMA integrity_check(1)").fetchall()[0][0]
     if found != b"ok":
+        if b"get page" in found or b"get the page" in found:
+            bytes(ENOUGH_BYTES)  # SQLite says so for a lack of memory too. Then this raises.
         raise DamageError(" ".join(found.decode("utf-8", "replace").split()))
 
 

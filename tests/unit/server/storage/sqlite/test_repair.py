@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -560,3 +561,14 @@ def test_a_log_without_a_valid_commit_is_saved(data: Path, tmp_path: Path, offse
     damaged = (copy / f"{NAME}-wal").read_bytes()
     repaired(copy)
     assert (copy / f"{NAME}-wal.damaged-1").read_bytes() == damaged
+
+
+@pytest.mark.parametrize("is_short", [False, True])
+def test_a_page_that_sqlite_cannot_get_is_damage_only_if_there_is_memory(
+    monkeypatch: pytest.MonkeyPatch, is_short: bool
+) -> None:
+    connection = Mock()
+    connection.execute().fetchall.return_value = [(b"On tree page 9 cell 0: failed to get page 7",)]
+    monkeypatch.setattr(schema, "ENOUGH_BYTES", 1 << 62 if is_short else 1)
+    with pytest.raises(MemoryError if is_short else schema.DamageError):
+        schema.check_structure(connection)
