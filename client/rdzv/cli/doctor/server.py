@@ -66,7 +66,7 @@ def check_path(to: Endpoint, target: Target) -> Iterator[Finding]:
     with sock:
         yield Finding("TCP", "ok", f"port {to.port} is open")
         if target.credentials.tls:
-            yield _check_tls(sock, to, target)
+            yield from _check_tls(sock, to, target)
 
 
 def _route(host: str, port: int) -> str:
@@ -81,27 +81,33 @@ def _route(host: str, port: int) -> str:
     return "".join(f"; this node tried from {one.name} ({one.address})" for one in used)
 
 
-def _check_tls(sock: socket.socket, to: Endpoint, target: Target) -> Finding:
+def _check_tls(sock: socket.socket, to: Endpoint, target: Target) -> list[Finding]:
     sock.settimeout(target.timeout_s)
     try:
         with tls.ClientTls(target.credentials).handshake(sock, to.host) as encrypted:
-            chain = _verified_chain(encrypted)
+            own, *issuers = _verified_chain(encrypted)
     except TimeoutError:
         fix = (
             "Check that a running rdzv-server has this port. If so, large packets may be lost: "
             f"compare the MTUs on the way, or try `ping -M do -s 1472 {to.address or to.host}`."
         )
-        return Finding("TLS", "failed", "the handshake got no answer", fix)
+        return [Finding("TLS", "failed", "the handshake got no answer", fix)]
     except OSError as error:
-        return Finding("TLS", "failed", transport.reason(error), tls.ACTION)
-    ends = [ssl.cert_time_to_seconds(one["notAfter"]) for one in chain]
-    if ends[0] == min(ends):
-        fix = "Renew it. The server reloads it without a restart."
-        return check_expiry("TLS", "the server's", ends[0], fix)
-    subject = dict(pair for part in chain[ends.index(min(ends))]["subject"] for pair in part)
-    whose = f"the server's certificate comes from {subject.get('commonName', 'an authority')!r}"
-    fix = "Give the server a certificate from a newer authority, and put that one into tls_ca."
-    return check_expiry("TLS", f"{whose}, whose own", min(ends), fix)
+        return [Finding("TLS", "failed", transport.reason(error), tls.ACTION)]
+    fix = "Renew it. The server reloads it without a restart."
+    found = check_expiry("TLS", "the server's", ssl.cert_time_to_seconds(own["notAfter"]), fix)
+    return [found, *(one for one in map(_check_issuer, issuers) if one.result != "ok")]
+
+
+def _check_issuer(issuer: Any) -> Finding:
+    subject = dict(pair for part in issuer["subject"] for pair in part)
+    whose = f"the server's certificate depends on {subject.get('commonName', 'an authority')!r}"
+    fix = (
+        "Replace that certificate with a renewed one, or use another authority. "
+        "A root belongs in tls_ca, and an intermediate one in the server's --tls-cert."
+    )
+    ends_at = ssl.cert_time_to_seconds(issuer["notAfter"])
+    return check_expiry("TLS", f"{whose}, whose own", ends_at, fix)
 
 
 def _verified_chain(encrypted: ssl.SSLSocket) -> list[Any]:

@@ -92,5 +92,5 @@ def test_the_authority_that_the_server_uses_is_checked_although_a_newer_one_is_t
         with FakeServer(tls=server_context(authority.issue("127.0.0.1"))) as server:
             line = f"--server {server.address} --tls-ca {both} doctor -o json"
             rows = json.loads(CliRunner().invoke(commands.command, line).output)["checks"]
-        results += [row["result"] for row in rows if row["check"] == "TLS"]
-    assert results == ["warning", "ok"]
+        results.append([row["result"] for row in rows if row["check"] == "TLS"])
+    assert results == [["ok", "warning"], ["ok"]]
