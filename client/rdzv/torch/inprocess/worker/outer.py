@@ -59,8 +59,9 @@ def callers_of_step() -> list[object]:
     return [one.f_locals.get(code.co_varnames[0]) for one, code in codes if code.co_argcount]
 
 
-def _is_closure(given: object) -> bool:
-    return callable(given) and not isinstance(given, torch.nn.Module)
+def _is_closure(given: list[object]) -> bool:
+    """A trainer may be given a model or a loss function, but usually with a batch."""
+    return len(given) == 1 and callable(given[0]) and not isinstance(given[0], torch.nn.Module)
 
 
 class _Counts(NamedTuple):
@@ -125,7 +126,7 @@ class OuterSteps:
             given = [x for x in (*args, *kwargs.values()) if x is not None]
             began = self._begin(id(one), is_plain=not given)
             result = call()
-            self._end(began, has_closure=any(map(_is_closure, given)))
+            self._end(began, has_closure=_is_closure(given))
             return result
 
         holder.step = replacement = MethodType(watched, wrapper) if on_object else watched

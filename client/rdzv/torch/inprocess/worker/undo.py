@@ -39,7 +39,7 @@ WITNESSES_MAX = 8
 FORWARD_BUFFERS = {*STATISTICS, "_u", "_v", "weight_u", "weight_v"}
 """torch's batch and spectral norms update these in the forward pass, which is repeated."""
 
-_Samples = deque[tuple[torch.Tensor, torch.Tensor]]
+_Samples = deque[tuple[torch.Tensor, list[torch.Tensor]]]
 _EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 _REDUCTIONS = ("all_reduce", "all_reduce_coalesced", "reduce")
 
@@ -66,8 +66,8 @@ class Witness:
             default=torch.empty(0),
         )
         self.is_table = self.weight in tables
-        self.sample = self.read()
-        self._lasting: list[torch.Tensor] = []
+        self.samples = [self.read()]
+        """The values after the last step, and then those at the end of a trainer's `step`."""
 
     def read(self) -> torch.Tensor:
         if not is_readable(self.weight):
@@ -75,19 +75,14 @@ class Witness:
         return first_values(self.weight, SAMPLE_VALUES).clone()
 
     def note(self) -> None:
-        self.sample, self._lasting = self.read(), []
+        self.samples = [self.read()]
 
     def note_lasting(self) -> None:
         """The script has changed the weights since the step, and these are no swap either."""
-        self._lasting = [self.read()]
+        self.samples = [self.samples[0], self.read()]
 
     def changed(self) -> bool:
-        return _differs(self.read(), self.sample)
-
-    def is_foreign(self, least: float) -> bool:
-        """Return True if the values are at least this far from all that the model may have."""
-        now, known = self.read(), (self.sample, *self._lasting)
-        return all(_differs(now, one) and _distance(now, one) >= least for one in known)
+        return _differs(self.read(), self.samples[0])
 
 
 def witnesses_of(parts: Parts) -> list[Witness]:
@@ -187,7 +182,7 @@ class Modes:
     def note_start(self) -> None:
         """Keep a mode that the script trains in, such as that of a frozen batch norm."""
         for witness, samples in self._between.items():
-            samples.append((witness.read(), witness.sample))
+            samples.append((witness.read(), witness.samples))
         self._recent.append([one.training for one in self._modules])
         if self._recent[-1] != self._modes and len(self._recent) == self._recent.maxlen:
             for at, seen in enumerate(zip(*self._recent, strict=True)):
@@ -207,13 +202,17 @@ class Modes:
     def swapped(self, excused: Container[Witness]) -> bool:
         """Return True if other weights, such as an average, were put in after the last step.
 
-        The script may change them a little in each iteration, as clipping does.
+        The script may change them a little in each iteration, as clipping does. So this compares
+        the change since the latest sample with those since the same point of earlier iterations.
         """
         for witness, samples in () if self._wraps_step else self._between.items():
             if witness in excused:
                 continue
-            usual = max((_distance(*pair) for pair in samples), default=0.0)
-            if witness.is_foreign(SWAP_RATIO * usual):
+            now, known = witness.read(), witness.samples
+            last = len(known) - 1
+            earlier = (_distance(then, old[last]) for then, old in samples if last < len(old))
+            is_new = all(_differs(now, one) for one in known)
+            if is_new and _distance(now, known[last]) >= SWAP_RATIO * max(earlier, default=0.0):
                 return True
         return False
 

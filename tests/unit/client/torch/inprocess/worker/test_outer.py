@@ -215,9 +215,10 @@ def test_a_wrapper_that_accumulates_is_paused_only_at_its_inner_step(one: Guarde
 
 @pytest.mark.parametrize("swaps_back", [False, True])
 @pytest.mark.parametrize("with_graph", [False, True])
-@pytest.mark.parametrize("given", ["nothing", "a batch", "a model"])
+@pytest.mark.parametrize("given", ["nothing", "a batch", "a model", "a loss function"])
+@pytest.mark.parametrize("decay", [0.999, 0.9])
 def test_s38_a_trainer_whose_step_also_validates_neither_hides_nor_feigns_a_swap(
-    one: Guarded, given: str, with_graph: bool, swaps_back: bool
+    one: Guarded, decay: float, given: str, with_graph: bool, swaps_back: bool
 ) -> None:
     class Trainer:
         def __init__(self) -> None:
@@ -226,13 +227,15 @@ def test_s38_a_trainer_whose_step_also_validates_neither_hides_nor_feigns_a_swap
         def step(self, *_: object) -> None:
             if one.model.training:
                 train(one, "01")
-                one.model[0].weight.data.mul_(0.999)
+                one.model[0].weight.data.mul_(decay)
             else:
                 with torch.set_grad_enabled(with_graph):
                     one.model(torch.eye(2))
 
+    one.begin()  # A world looks for trainers at its first step.
     trainer = Trainer()
     arguments: dict[str, list[object]] = {"a batch": [1], "a model": [one.model]}
+    arguments["a loss function"] = [1, torch.nn.functional.mse_loss]
     for _ in range(3):
         trainer.step(*arguments.get(given, []))
     one.model[0].weight.data.mul_(0.5)
