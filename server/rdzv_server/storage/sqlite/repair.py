@@ -141,6 +141,7 @@ class _Salvage:
         """The keys that the index has shown, whether or not their rows could be read."""
         self._visited: set[tuple[str, bytes]] = set()
         self._edges: list[bytes] = []
+        self._varied: set[bytes] = set()
         self._alphabet: set[int] = set()
         try:
             self._connection = schema.connect_without_room(paths)
@@ -168,6 +169,9 @@ class _Salvage:
             self._walk(key)
         while self._edges:
             edge = self._edges.pop()
+            if edge in self._varied:  # A key is one of its own variations.
+                continue
+            self._varied.add(edge)
             for at in range(min(len(edge), VARIED_BYTES_MAX)):
                 for byte in sorted(self._alphabet):
                     prefix = edge[:at] + bytes([byte])

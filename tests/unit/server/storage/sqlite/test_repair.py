@@ -572,3 +572,12 @@ def test_a_page_that_sqlite_cannot_get_is_damage_only_if_there_is_memory(
     monkeypatch.setattr(schema, "ENOUGH_BYTES", 1 << 62 if is_short else 1)
     with pytest.raises(MemoryError if is_short else schema.DamageError):
         schema.check_structure(connection)
+
+
+def test_the_search_ends_although_a_known_key_cannot_be_found_in_the_index(data: Path) -> None:
+    with closing(repair._Salvage(files.Files(data / NAME))) as found:
+        errors = [sqlite3.DatabaseError] * 10_000
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(found, "_fetch", Mock(side_effect=errors))  # After those, it stops us.
+            found.search([b"epoch"])
+        assert found.records == RECORDS
