@@ -14,7 +14,7 @@ VARIABLES = {"nccl": "NCCL_SOCKET_IFNAME", "gloo": "GLOO_SOCKET_IFNAME"}
 _ADDRESS_AT: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
 """The offset and the length of the address in a `struct sockaddr` of each family."""
 
-_IFF_UP = 1
+_IFF_UP, _IFF_RUNNING = 0x1, 0x40
 
 
 class _Entry(ctypes.Structure):
@@ -34,23 +34,23 @@ def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None)
 
 
-def addresses() -> list[tuple[str, str]]:
+def addresses(flags: int = _IFF_UP) -> list[tuple[str, str]]:
     """Return pairs like `("eth0", "10.0.0.3/24")`, IPv4 first. Return none if they are unknown."""
     linux = sys.platform == "linux"
     first = ctypes.c_void_p()
     if not linux or (libc := _libc()).getifaddrs(ctypes.byref(first)):
         return []
     try:
-        return list(_read(first.value))
+        return list(_read(first.value, flags))
     finally:
         libc.freeifaddrs(first)
 
 
-def _read(pointer: int | None) -> Iterator[tuple[str, str]]:
+def _read(pointer: int | None, flags: int) -> Iterator[tuple[str, str]]:
     while pointer:
         entry = _Entry.from_address(pointer)
         pointer = entry.next
-        usable = entry.address and entry.mask and entry.flags & _IFF_UP
+        usable = entry.address and entry.mask and entry.flags & flags == flags
         if usable and (family := ctypes.c_ushort.from_address(entry.address).value) in _ADDRESS_AT:
             offset, length = _ADDRESS_AT[family]
             address = socket.inet_ntop(family, ctypes.string_at(entry.address + offset, length))
@@ -65,12 +65,28 @@ def in_use(host: str, environ: Mapping[str, str]) -> list[Interface]:
     found = {"host": own[0]} if own else {}
     for use, variable in VARIABLES.items():
         if present and (setting := environ.get(variable)):
-            pattern = f"={setting}" if use == "gloo" else setting
-            found[use] = next((row for row in present if _selects(pattern, row[0])), (setting, ""))
+            found[use] = next(_selected(use, setting, present), (setting, ""))
     return [
         Interface(use, bounds.cut(name, limits.NAME_CHARS_MAX), address)
         for use, (name, address) in found.items()
     ]
+
+
+def dead_link(environ: Mapping[str, str]) -> str:
+    """Name an interface that a variable selects, if all that it selects have lost their link."""
+    present, running = addresses(0), addresses(_IFF_UP | _IFF_RUNNING)
+    for use, variable in VARIABLES.items():
+        # A sandbox may show no link at all.
+        if running and (setting := environ.get(variable)):
+            first = next(_selected(use, setting, present), None)
+            if first and not any(_selected(use, setting, running)):
+                return f"{first[0]} ({variable})"
+    return ""
+
+
+def _selected(use: str, setting: str, rows: list[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+    pattern = f"={setting}" if use == "gloo" else setting
+    return (row for row in rows if _selects(pattern, row[0]))
 
 
 def _selects(pattern: str, name: str) -> bool:

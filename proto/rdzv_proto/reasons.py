@@ -52,6 +52,10 @@ class Reason(enum.Enum):
         "An elastic run pauses until its new nodes have connected to the others and got the state.",
         "If the state is small and no worker is busy, check the new nodes' firewall and interface.",
     )
+    WORLDS_FAIL = (
+        "An elastic run does not train: no node was lost, but its worlds fail as they connect.",
+        "Check the training network of all nodes, not just of the one that reports an error.",
+    )
     MASTER_UNREACHABLE = (
         "Nodes cannot connect to MASTER_ADDR and MASTER_PORT, so their workers hang.",
         "Look for a firewall. If the address is on the wrong network, set --local-addr on rank 0.",

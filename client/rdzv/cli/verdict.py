@@ -38,6 +38,7 @@ _ENDS = {
 _LIVE = {
     Reason.WORKERS_STARTING: "starting",
     Reason.NEWCOMERS_CONNECTING: "paused",
+    Reason.WORLDS_FAIL: "stuck",
     Reason.MASTER_UNREACHABLE: "stuck",
     Reason.STOPPING_WORKERS: "restarting",
     Reason.SERVER_READ_ONLY: "stuck",
@@ -166,6 +167,8 @@ def _cause(run: msg.RunStatus, reason: Reason | None) -> str:
             return f"the workers of {late} have not reached init_process_group"
         case Reason.NEWCOMERS_CONNECTING:
             return f"it waits for the new {late} to connect and get the state"
+        case Reason.WORLDS_FAIL:
+            return "its workers fail again and again to connect to each other"
         case Reason.MASTER_UNREACHABLE:
             return f"{late} cannot reach MASTER_ADDR"
         case Reason.RESTARTS_OFTEN if found.change is not None:

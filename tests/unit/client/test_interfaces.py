@@ -38,3 +38,29 @@ def test_nothing_is_claimed_where_interfaces_cannot_be_listed(
 ) -> None:
     monkeypatch.setattr(interfaces, "addresses", list)
     assert interfaces.in_use("10.0.0.3", {"NCCL_SOCKET_IFNAME": "eth0"}) == []
+
+
+@pytest.mark.parametrize(
+    ("setting", "running", "dead"),
+    [
+        ("ib", "lo eth1", True),
+        ("ib", "lo ib0", False),
+        ("eth", "lo eth1", False),
+        ("bond", "lo", False),
+        ("", "lo", False),
+        ("ib", "", False),
+    ],
+)
+def test_a_link_is_dead_if_no_selected_interface_has_one(
+    monkeypatch: pytest.MonkeyPatch, setting: str, running: str, dead: bool
+) -> None:
+    def addresses(flags: int) -> list[tuple[str, str]]:
+        return [row for row in PRESENT.items() if not flags or row[0] in running.split()]
+
+    monkeypatch.setattr(interfaces, "addresses", addresses)
+    found = interfaces.dead_link({"NCCL_SOCKET_IFNAME": setting})
+    assert found == ("ib0 (NCCL_SOCKET_IFNAME)" if dead else "")
+
+
+def test_the_real_loopback_interface_has_a_link() -> None:
+    assert not interfaces.dead_link({"GLOO_SOCKET_IFNAME": "lo"})

@@ -117,6 +117,8 @@ def _while_live(
         return Reason.MASTER_UNREACHABLE, names
     if names := [label(member) for member in working if member.connecting]:
         return Reason.NEWCOMERS_CONNECTING, names
+    if live.starting and _worlds_fail(tables, run):
+        return Reason.WORLDS_FAIL, []
     if launches.mixture(live):
         return Reason.MIXED_LAUNCHES, []
     held = run.flaps.holds(tables.t) and launches.has_room(run, live)
@@ -127,6 +129,15 @@ def _while_live(
         if names := [label(member) for member in working if member.session.id in watched]:
             return Reason.WORKERS_STARTING, names
     return Reason.NEWCOMERS_HELD if held else Reason.RUNNING, []
+
+
+def _worlds_fail(tables: Tables, run: Run) -> bool:
+    """Return True if the workers have come up in neither of the last two worlds after a failure."""
+    history = tables.histories.of_run.get(run.id)
+    entries = () if history is None else reversed(history.entries.values())
+    changes = list(islice((one for one in entries if one.event != "action"), 2))
+    failed = (one.code == Reason.REGROUPED.code and one.workers_up_ms is None for one in changes)
+    return sum(failed) == len(changes) > 1
 
 
 def _missing(run: Run) -> _Missing:

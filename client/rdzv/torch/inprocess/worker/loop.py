@@ -23,6 +23,7 @@ from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checks.collectives import refuse_collectives
 from rdzv.torch.inprocess.checks.drift import Rates, Seeds, Weights
+from rdzv.torch.inprocess.checks.failures import check_failures
 from rdzv.torch.inprocess.checks.forgotten import check_forgotten, check_leftovers
 from rdzv.torch.inprocess.checks.origin import check_worker_count
 from rdzv.torch.inprocess.checks.resuming import (
@@ -39,7 +40,6 @@ from rdzv.torch.inprocess.patches.checkpoints import (
 )
 from rdzv.torch.inprocess.patches.compiled import forget_world
 from rdzv.torch.inprocess.patches.loaders import overlook_loaders, protect_loaders
-from rdzv.torch.inprocess.patience import NEWCOMER_RETRIES_MAX, RETRIES_MAX
 from rdzv.torch.inprocess.signals import sigterm
 from rdzv.torch.inprocess.signals.warm_up import (
     is_rebuilding,
@@ -477,13 +477,7 @@ class _Trainer(Ordinary):
         # A world that ended without a fault is the only sign that a stateless script is not new.
         proven = self._connected_in < link.first_try
         established = self._state.version > BUILT or (self._state.version == BUILT and proven)
-        if stay.retries >= (RETRIES_MAX if established else NEWCOMER_RETRIES_MAX):
-            raise RuntimeError(
-                f"{stay.retries} worlds in a row have failed although no node was lost. Check the "
-                "network and its DNS, that all ranks call the same collectives, that none is late "
-                "by more than elastic(timeout=…), and that the script waits for no collective of "
-                f"an earlier world. At last, {stay.reason}"
-            )
+        check_failures(stay.retries, stay.reason, is_new=not established)
         try:
             self._gate.check()
             self.is_ordinary = not self._groups.open(stay)

@@ -135,9 +135,21 @@ def test_frequent_restarts_are_trouble_but_pauses_are_not(
     node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=elastic))
     for _ in range(3):
         node.join(workers="ready" if elastic else "ordinary")
+        node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=elastic))
     assert found(lab).code == reason
     lab.stall(601)
     assert found(lab).code == "Running"
+
+
+def test_an_elastic_run_whose_worlds_never_come_up_is_not_running(lab: Lab) -> None:
+    (node,) = lab.world("a")
+    node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+    codes = []
+    for _ in range(3):
+        node.join(workers="ready")
+        codes.append(found(lab).code)
+    node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+    assert [*codes, found(lab).code] == ["Running", "WorldsFail", "WorldsFail", "Running"]
 
 
 def test_other_obstacles_have_their_codes(lab: Lab) -> None:

@@ -1,0 +1,25 @@
+"""Who gives up first when worlds keep failing."""
+
+import pytest
+
+from rdzv import interfaces
+from rdzv.torch.inprocess.checks.failures import check_failures
+
+
+@pytest.mark.parametrize(
+    ("is_new", "dead", "limit", "text"),
+    [
+        (False, "", 6, "no node was lost"),
+        (False, "ib0", 5, "ib0 has no link"),
+        (True, "", 3, "no node was lost"),
+        (True, "ib0", 3, "ib0 has no link"),
+    ],
+)
+def test_a_node_that_may_be_the_cause_gives_up_before_the_others(
+    monkeypatch: pytest.MonkeyPatch, is_new: bool, dead: str, limit: int, text: str
+) -> None:
+    monkeypatch.setattr(interfaces, "dead_link", lambda _: dead)
+    for count in range(limit):
+        check_failures(count, "it timed out", is_new=is_new)
+    with pytest.raises(RuntimeError, match=text):
+        check_failures(limit, "it timed out", is_new=is_new)
