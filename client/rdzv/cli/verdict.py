@@ -44,6 +44,11 @@ _LIVE = {
     Reason.SERVER_READ_ONLY: "stuck",
 }
 _CHANGING = (Reason.STOPPING_WORKERS.code, Reason.SERVER_READ_ONLY.code)
+_CAUSES: dict[Reason | None, str] = {
+    Reason.WORLDS_FAIL: "its workers fail again and again to connect to each other",
+    Reason.SERVER_READ_ONLY: "the server cannot store its state",
+    Reason.JOIN_TIMEOUT: "its nodes have given up waiting",
+}
 _UNNAMED = {
     Reason.TOO_FEW_NODES: "too few nodes have joined",
     Reason.LAST_CALL: "it waits a little for more nodes",
@@ -167,24 +172,18 @@ def _cause(run: msg.RunStatus, reason: Reason | None) -> str:
             return f"the workers of {late} have not reached init_process_group"
         case Reason.NEWCOMERS_CONNECTING:
             return f"it waits for the new {late} to connect and get the state"
-        case Reason.WORLDS_FAIL:
-            return "its workers fail again and again to connect to each other"
         case Reason.MASTER_UNREACHABLE:
             return f"{late} cannot reach MASTER_ADDR"
         case Reason.RESTARTS_OFTEN if found.change is not None:
             last = history.headline(found.change)
             return f"{found.recent_restarts} restarts in 10 min, last: {last}"
-        case Reason.SERVER_READ_ONLY:
-            return "the server cannot store its state"
-        case Reason.JOIN_TIMEOUT:
-            return "its nodes have given up waiting"
         case Reason.RUNNING | Reason.TOO_FEW_NODES | Reason.LAST_CALL:
             refused = fold([row.node for row in found.refused], parts_max=3)
             missing = fold(found.missing, found.missing_count, 3)
             named = f"missing {missing}" if missing else refused and f"refused {refused}"
             return named or _UNNAMED.get(reason, "")
         case _:
-            return history.plain(run.reason)
+            return _CAUSES.get(reason) or history.plain(run.reason)
 
 
 def _sentence(run: msg.RunStatus, reason: Reason | None, nodes: str, cause: str) -> str:

@@ -139,7 +139,7 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
     staying = counted - set(members)
     seated = any(m.seat is not None for m in members)
     ranked = seated and live is not None
-    away = {m for m in staying if m.session.suspect and seated}
+    away = {m for m in staying if seated and m.session.may_be_dead(tables.t)}
     size = _next_size(tables, run, policy, staying - away)
     timeout = words.seconds(policy.join_timeout_ms / 1000)
     if not size and not ask.force and (ranked or _next_size(tables, run, policy, counted)):

@@ -412,7 +412,8 @@ def _warn_of_duplicate_agents(tables: Tables, run: Run) -> None:
     by_name: dict[str, str] = {}
     agents: list[Participant | Member] = [*generation.participants, *standbys]
     for agent in agents:
-        if (known := run.members.get(agent.node_id)) is not None and known.session.suspect:
+        known = run.members.get(agent.node_id)
+        if known is not None and known.session.may_be_dead(tables.t):
             continue  # The other is probably its successor.
         other = by_name.setdefault(agent.name, agent.node_id)
         if other != agent.node_id:

@@ -227,6 +227,15 @@ def test_the_minimum_does_not_rely_on_a_node_that_may_be_dead(lab: Lab) -> None:
     assert "with 2 nodes" in effect(drain(lab, "b", now=True))
 
 
+def test_nor_on_a_spare_that_has_fallen_silent(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    spare = lab.node("spare", lease_s=10).join()
+    beat_all(lab, [a, b], 6)
+    assert "no connection to spare" in refused(drain(lab, "b", now=True)).message
+    spare.beat()
+    assert "with 2 nodes" in effect(drain(lab, "b", now=True))
+
+
 def test_a_short_host_name_works_only_if_one_host_has_it(lab: Lab) -> None:
     lab.world("a.east", "a.west", "b.east", rules=RULES)
     assert "a.east and a.west" in refused(drain(lab, "a", now=True, force=True)).message
