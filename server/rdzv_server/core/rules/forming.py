@@ -97,7 +97,7 @@ def _settle_live(tables: Tables, run: Run, live: Generation) -> list[float]:
     drains.announce(tables, run)
     if (announce_at := _announce(tables, run)) is not None:
         wake.append(announce_at)
-    elif not run.announced:
+    elif not run.announced and refusals is not None:
         _warn_of_duplicate_agents(tables, run)
     return wake
 

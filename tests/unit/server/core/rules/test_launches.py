@@ -128,6 +128,15 @@ def test_a_replacement_waits_while_a_participant_is_silent(
         assert new.rank == 1
 
 
+def test_a_replacement_that_waits_is_not_told_of_duplicate_agents(lab: Lab) -> None:
+    nodes = [lab.node(host, node_id=f"n{at}", rules=policy(3)) for at, host in enumerate("aab")]
+    for node in nodes:
+        node.join(launch=PLAIN)
+    nodes[-1].lose()
+    new = lab.node("c", rules=policy(3)).join(launch=OTHER)
+    assert (new.answer, new.notices) == (None, [])
+
+
 @pytest.mark.parametrize("least", [1, 3])
 def test_a_derived_run_id_admits_one_command_at_a_time(lab: Lab, least: int) -> None:
     ours = replace(JOB, exclusive=True)
