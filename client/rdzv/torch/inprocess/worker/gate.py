@@ -160,6 +160,7 @@ class StepGate:
         self._wrappers: list[object] = []
         """The objects around the optimizers. The next world knows them from its first step."""
         self._habits: Habits = {}
+        self._trainers: weakref.WeakSet[type] = weakref.WeakSet()
         self._scalers: weakref.WeakSet[GradScaler] = weakref.WeakSet()
         self._find_scalers()  # They cannot be found once the loop has frozen the heap.
         self._reset(Parts(()))
@@ -174,7 +175,9 @@ class StepGate:
         self._buffers = Buffers(parts.trained_modules(), witnesses[0])
         self._types = Types(parts, witnesses)
         enter_early = functools.partial(self._enter, early=True)
-        self._outer = OuterSteps(parts.optimizers, witnesses, self._habits, enter_early)
+        self._outer = OuterSteps(
+            parts.optimizers, witnesses, self._habits, self._trainers, enter_early
+        )
         self._not_called = list(parts.optimizers)
         """The first step of each of these shows its wrappers."""
         self._weights: dict[torch.Tensor, torch.Tensor] = {}
@@ -292,6 +295,7 @@ class StepGate:
 
     def remove(self) -> None:
         self._hooks.close()
+        self._wrappers = self._outer.still_in_use(self._wrappers)
 
     def release(self) -> None:
         """Forget the guarded objects for good."""
@@ -389,7 +393,8 @@ class StepGate:
         if self._depth == 0:  # A subclass may call the `step` of its base, which has hooks too.
             if optimizer in self._not_called:
                 self._not_called.remove(optimizer)
-                self._watch_wrappers(callers_of_step())
+                self._watch_wrappers(callers := callers_of_step())
+                self._outer.called.update(map(id, callers))
             if not self._outer.has_passed(optimizer):
                 self._enter(optimizer)
             elif self._flag is not None and self._mark.passed():

@@ -10,7 +10,7 @@ import copy
 import functools
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, MutableSet
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
@@ -75,6 +75,7 @@ class _Call(NamedTuple):
     """A wrapper's step, from its beginning until the inner step has ended."""
 
     wrapper: int
+    kind: type
     nodes: int
     settings: list[tuple[dict[str, Any], dict[str, Any]]]
     """Each parameter group, and a copy of it."""
@@ -89,6 +90,7 @@ class OuterSteps:
     Args:
         witnesses: The gate keeps them at the weights after the last inner step.
         habits: What earlier worlds have shown of the wrappers. This world adds to it.
+        trainers: The classes whose `step` has made a forward pass before the inner one.
         enter_gate: Raises if the inner optimizer may not step.
     """
 
@@ -97,13 +99,16 @@ class OuterSteps:
         optimizers: list[Optimizer],
         witnesses: list[Witness],
         habits: Habits,
+        trainers: MutableSet[type],
         enter_gate: Callable[[Optimizer], None],
     ) -> None:
         self._optimizers, self._enter_gate = optimizers, enter_gate
         self._before_call, self._after_step = copy.copy(witnesses[0]), witnesses
         self.changed_late: set[Witness] = set()
         """A wrapper has changed these after the inner step, as Lookahead does."""
-        self._habits = habits
+        self._habits, self._trainers = habits, trainers
+        self.called: set[int] = set()
+        """The ids of the wrappers that this world has used."""
         self._call: _Call | None = None
         self._gated: Optimizer | None = None
         self._inner_steps = 0
@@ -124,7 +129,7 @@ class OuterSteps:
                 return call()
             # A closure or a batch means collectives, which must come before the gate.
             given = [x for x in (*args, *kwargs.values()) if x is not None]
-            began = self._begin(id(one), is_plain=not given)
+            began = self._begin(one, is_plain=not given and type(one) not in self._trainers)
             result = call()
             self._end(began, has_closure=_is_closure(given))
             return result
@@ -146,7 +151,14 @@ class OuterSteps:
         call = None if gated is not None else self._plain_call()
         if call is not None and (call.has_changed_settings() or self._before_call.changed()):
             self._habits.setdefault(call.wrapper, inner)
+        elif call is None and self._call and self._habits.get(self._call.wrapper) is None:
+            self._trainers.add(self._call.kind)
         return gated is inner
+
+    def still_in_use(self, wrappers: list[object]) -> list[object]:
+        """Leave out those that were replaced. A script may make a new trainer in each world."""
+        used = {type(one) for one in wrappers if id(one) in self.called}
+        return [one for one in wrappers if id(one) in self.called or type(one) not in used]
 
     def note_inner_step(self) -> None:
         self._call = None
@@ -166,13 +178,14 @@ class OuterSteps:
         return call if call is not None and call.nodes == autograd_nodes() else None
 
     @torch.compiler.disable
-    def _begin(self, wrapper: int, *, is_plain: bool) -> _Counts:
+    def _begin(self, one: object, *, is_plain: bool) -> _Counts:
+        self.called.add(wrapper := id(one))
         if is_plain and self._plain_call() is None:  # The outermost wrapper counts.
             if (inner := self._habits.get(wrapper)) is not None:
                 self._enter_gate(inner)
             self._before_call.note()
-            groups = (group for one in self._optimizers for group in one.param_groups)
-            self._call = _Call(wrapper, autograd_nodes(), [(one, dict(one)) for one in groups])
+            settings = [(g, dict(g)) for each in self._optimizers for g in each.param_groups]
+            self._call = _Call(wrapper, type(one), autograd_nodes(), settings)
             self._gated = inner
         return _Counts(autograd_nodes(), self._inner_steps)
 

@@ -1,6 +1,8 @@
 """Steps that a wrapper or a trainer makes around the step of an optimizer."""
 
 import copy
+import gc
+import weakref
 from collections.abc import Callable
 from functools import partial
 from unittest.mock import Mock
@@ -296,3 +298,48 @@ def test_the_name_of_a_trainers_method_does_not_change_what_is_undone(
         is_lost = one.gate.roll_back() is None
         outcomes.append((is_lost, torch.equal(one.model[1].running_mean, best["1.running_mean"])))
     assert outcomes == [(change == "swap", change == "back to the best")] * 2
+
+
+def test_the_trainers_of_earlier_worlds_are_freed(one: Guarded) -> None:
+    class Trainer:
+        def __init__(self) -> None:
+            self.optimizer = one.optimizers[0]
+
+        def step(self) -> None:
+            train(one, "01")
+
+    alive: weakref.WeakSet[Trainer] = weakref.WeakSet()
+    for _ in range(5):
+        one.begin()
+        alive.add(trainer := Trainer())
+        trainer.step()
+        one.gate.roll_back()
+    gc.collect()
+    assert list(alive) == [trainer]
+
+
+@pytest.mark.parametrize("change", ["clipping", "a swap that is taken back"])
+def test_a_trainer_without_arguments_is_no_wrapper_that_was_torn(one: Guarded, change: str) -> None:
+    class Trainer:
+        fails = False
+
+        def __init__(self) -> None:
+            self.optimizer = one.optimizers[0]
+
+        def step(self) -> None:
+            if change == "clipping":
+                weight.mul_(0.99)
+            if self.fails:
+                raise ConnectionResetError
+            train(one, "01")
+
+    one.begin()
+    trainer, weight = Trainer(), one.model[0].weight.data
+    for _ in range(3):
+        trainer.step()
+    trainer.fails, factor = True, 1 if change == "clipping" else 2
+    weight.mul_(factor)
+    with pytest.raises(ConnectionResetError):
+        trainer.step()
+    weight.div_(factor)
+    assert one.gate.roll_back() is not None
