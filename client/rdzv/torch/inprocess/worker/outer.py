@@ -90,7 +90,7 @@ class OuterSteps:
     Args:
         witnesses: The gate keeps them at the weights after the last inner step.
         habits: What earlier worlds have shown of the wrappers. This world adds to it.
-        trainers: The classes whose `step` has made a forward pass before the inner one.
+        trainers: The classes whose last `step` made a forward pass before the inner one.
         enter_gate: Raises if the inner optimizer may not step.
     """
 
@@ -129,7 +129,7 @@ class OuterSteps:
                 return call()
             # A closure or a batch means collectives, which must come before the gate.
             given = [x for x in (*args, *kwargs.values()) if x is not None]
-            began = self._begin(one, is_plain=not given and type(one) not in self._trainers)
+            began = self._begin(one, is_plain=not given)
             result = call()
             self._end(began, has_closure=_is_closure(given))
             return result
@@ -151,7 +151,9 @@ class OuterSteps:
         call = None if gated is not None else self._plain_call()
         if call is not None and (call.has_changed_settings() or self._before_call.changed()):
             self._habits.setdefault(call.wrapper, inner)
-        elif call is None and self._call and self._habits.get(self._call.wrapper) is None:
+        if call is not None:
+            self._trainers.discard(call.kind)
+        elif gated is None and self._call is not None:
             self._trainers.add(self._call.kind)
         return gated is inner
 
@@ -170,7 +172,7 @@ class OuterSteps:
             return False
         for group, old in call.settings:
             group.update(old)
-        return self._before_call.changed()
+        return call.kind not in self._trainers and self._before_call.changed()
 
     def _plain_call(self) -> _Call | None:
         """A `step` with a forward pass belongs to a trainer, which is part of the script."""

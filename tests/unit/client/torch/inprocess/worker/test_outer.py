@@ -2,6 +2,7 @@
 
 import copy
 import gc
+import itertools
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -343,3 +344,22 @@ def test_a_trainer_without_arguments_is_no_wrapper_that_was_torn(one: Guarded, c
         trainer.step()
     weight.div_(factor)
     assert one.gate.roll_back() is not None
+
+
+@pytest.mark.parametrize("logs_at", range(3))
+def test_a_wrapper_that_once_logs_a_norm_is_still_no_trainer(one: Guarded, logs_at: int) -> None:
+    weight, calls = one.model[0].weight, itertools.count()
+
+    def before() -> None:
+        if next(calls) == logs_at:
+            weight.norm()
+        weight.data.mul_(2)
+
+    wrapper = wrap(one, before)
+    for _ in range(3):
+        step_through(one, wrapper)
+    expected = one.state()
+    one.shut()
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert (one.gate.roll_back(), one.state()) == (3, expected)
