@@ -160,7 +160,8 @@ class OuterSteps:
     def still_in_use(self, wrappers: list[object]) -> list[object]:
         """Leave out those that were replaced. A script may make a new trainer in each world."""
         used = {type(one) for one in wrappers if id(one) in self.called}
-        return [one for one in wrappers if id(one) in self.called or type(one) not in used]
+        kept = self.called | {one for one, inner in self._habits.items() if inner is not None}
+        return [one for one in wrappers if id(one) in kept or type(one) not in used]
 
     def note_inner_step(self) -> None:
         self._call = None

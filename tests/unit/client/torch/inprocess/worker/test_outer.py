@@ -363,3 +363,15 @@ def test_a_wrapper_that_once_logs_a_norm_is_still_no_trainer(one: Guarded, logs_
     with pytest.raises(WorldEnded):
         step_through(one, wrapper)
     assert (one.gate.roll_back(), one.state()) == (3, expected)
+
+
+def test_a_known_wrapper_stays_gated_after_a_world_that_used_only_its_twin(one: Guarded) -> None:
+    wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(2))
+    step_through(one, wrapper)
+    one.begin()
+    step_through(one, Wrapper(one.optimizers[1], lambda: None))
+    one.begin()
+    one.shut()
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert one.gate.roll_back() == 0
