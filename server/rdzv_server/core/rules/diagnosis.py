@@ -137,7 +137,7 @@ def _worlds_fail(tables: Tables, run: Run) -> bool:
     entries = () if history is None else reversed(history.entries.values())
     changes = list(islice((one for one in entries if one.event != "action"), 2))
     failed = (one.code == Reason.REGROUPED.code and one.workers_up_ms is None for one in changes)
-    return sum(failed) == len(changes) > 1
+    return len(changes) > 1 and all(failed)
 
 
 def _missing(run: Run) -> _Missing:

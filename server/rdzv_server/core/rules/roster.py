@@ -208,8 +208,7 @@ def _awaited_are_gone(run: Run, now: float) -> bool:
 
 def _only_suspects_have_state(run: Run) -> bool:
     """A world without them would go back to the checkpoint, and outdate what they bring back."""
-    ready = (one.has_state and one.ready for one in run.joins.values())
-    return any(one.has_state for one in run.suspects.values()) and not any(ready)
+    return any(one.has_state for one in run.suspects.values()) and not saves.state_is_ready(run)
 
 
 def _all_overdue(run: Run, now: float) -> bool:

@@ -34,8 +34,12 @@ def end(tables: Tables, run: Run, session: Session) -> None:
 def awaited_until(run: Run) -> float:
     """Return how long a world must wait for saves. One with the state needs no checkpoint."""
     until = max((*run.saving.values(), _restarted_at(run)))
-    has_state = (one.has_state and one.ready for one in run.joins.values())
-    return 0.0 if not until or any(has_state) else until
+    return 0.0 if not until or state_is_ready(run) else until
+
+
+def state_is_ready(run: Run) -> bool:
+    """Return True if a node that is ready for the next world has the training state."""
+    return any(one.has_state and one.ready for one in run.joins.values())
 
 
 def _restarted_at(run: Run) -> float:
