@@ -73,13 +73,19 @@ def in_use(host: str, environ: Mapping[str, str]) -> list[Interface]:
 
 
 def dead_link(environ: Mapping[str, str]) -> str:
-    """Name an interface that a variable selects, if all that it selects have lost their link."""
-    present, running = addresses(0), addresses(_IFF_UP | _IFF_RUNNING)
+    """Name an interface that a variable asks for, and that lacks a link or an address.
+
+    A network manager removes the addresses of a dead link, so they do not show what exists.
+    """
+    if not (running := addresses(_IFF_UP | _IFF_RUNNING)):  # A sandbox may show no link at all.
+        return ""
+    present = [(name, "") for _, name in socket.if_nameindex()]
     for use, variable in VARIABLES.items():
-        # A sandbox may show no link at all.
-        if running and (setting := environ.get(variable)):
-            first = next(_selected(use, setting, present), None)
-            if first and not any(_selected(use, setting, running)):
+        setting = environ.get(variable, "")
+        # gloo needs each interface of its list. NCCL takes those that work.
+        for needed in filter(None, setting.split(",") if use == "gloo" else [setting]):
+            first = next(_selected(use, needed, present), None)
+            if first and not any(_selected(use, needed, running)):
                 return f"{first[0]} ({variable})"
     return ""
 

@@ -1,5 +1,7 @@
 """Which interfaces a node reports."""
 
+import socket
+
 import pytest
 
 from rdzv import interfaces
@@ -55,11 +57,21 @@ def test_a_link_is_dead_if_no_selected_interface_has_one(
     monkeypatch: pytest.MonkeyPatch, setting: str, running: str, dead: bool
 ) -> None:
     def addresses(flags: int) -> list[tuple[str, str]]:
-        return [row for row in PRESENT.items() if not flags or row[0] in running.split()]
+        return [row for row in PRESENT.items() if row[0] in running.split()]
 
+    monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(PRESENT)))
     monkeypatch.setattr(interfaces, "addresses", addresses)
     found = interfaces.dead_link({"NCCL_SOCKET_IFNAME": setting})
     assert found == ("ib0 (NCCL_SOCKET_IFNAME)" if dead else "")
+
+
+def test_gloo_needs_each_of_its_interfaces_but_nccl_only_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(PRESENT)))
+    monkeypatch.setattr(interfaces, "addresses", lambda _: [("eth1", PRESENT["eth1"])])
+    assert interfaces.dead_link({"GLOO_SOCKET_IFNAME": "eth1,ib0"}) == "ib0 (GLOO_SOCKET_IFNAME)"
+    assert not interfaces.dead_link({"NCCL_SOCKET_IFNAME": "eth1,ib0"})
 
 
 def test_the_real_loopback_interface_has_a_link() -> None:

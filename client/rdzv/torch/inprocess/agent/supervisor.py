@@ -82,7 +82,7 @@ class Supervisor:
         self._departure = Departure(pool)
         self._stopping = Stopping(pool, lambda text: self._log(logging.WARNING, text))
         self._leaving = self._departure.of_workers
-        self._failure = self._rejoins_for = ""
+        self.failure = self._rejoins_for = ""
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.
         Workers that take longer may be waiting for it in a collective.
@@ -165,7 +165,7 @@ class Supervisor:
     def open_failure(self, earlier: str) -> str:
         """Return this node's last failure, unless the job is known to have got past it."""
         if self._pool.first(Did.PROGRESS):
-            return self._failure
+            return self.failure
         return "" if self._outdated else earlier
 
     def is_ordinary(self, earlier: bool) -> bool:
@@ -193,7 +193,7 @@ class Supervisor:
         try:
             self._supervise()
             self._over = True
-            if (self.left or self._restart or self._failure) and not self._signalled:
+            if (self.left or self._restart or self.failure) and not self._signalled:
                 self._pool.await_second_signal()
             self._pool.release(in_touch=self._absence.in_touch)
             if self._completed and self._departure.asked:
@@ -231,7 +231,7 @@ class Supervisor:
                 self._restart = self._pool.world > 0  # The server takes this world for elastic.
                 self._log(logging.WARNING, f"every change will restart the workers: {detached}")
         except FailedError as failure:
-            self._failure = str(failure)
+            self.failure = str(failure)
             self._step_aside(str(failure))
             # A `finally` block may be saving the only state.
             only_state = self._none_stays or self._entry.is_needed

@@ -13,8 +13,8 @@ def check_failures(count: int, reason: str, *, is_new: bool) -> None:
         return
     if dead := interfaces.dead_link(os.environ):
         raise RuntimeError(
-            f"{count} worlds in a row have failed, and this node's interface {dead} has no link. "
-            f"Check its cable and its switch port. At last, {reason}"
+            f"{count} worlds in a row have failed, and this node's interface {dead} has no link "
+            f"or no address. Check its cable and its switch port. At last, {reason}"
         )
     if count >= limit:
         raise RuntimeError(
