@@ -54,7 +54,11 @@ class Reason(enum.Enum):
     )
     WORLDS_FAIL = (
         "An elastic run does not train: no node was lost, but its worlds fail as they connect.",
-        "Check the training network of all nodes, not just of the one that reports an error.",
+        "Look for a worker that hangs, or a node whose network is broken. Others may report it.",
+    )
+    COLLECTIVES_FAIL = (
+        "The last two worlds of an elastic run ended with a failed collective, but lost no node.",
+        "If the job makes no steps, look for a slow rank, or test its network with large packets.",
     )
     MASTER_UNREACHABLE = (
         "Nodes cannot connect to MASTER_ADDR and MASTER_PORT, so their workers hang.",

@@ -138,6 +138,8 @@ def _rank_and_name(member: msg.MemberStatus) -> tuple[bool, int, str]:
 def activities(run: RunSnapshot) -> list[str]:
     """Say in a word what each member is doing."""
     late = set(verdict.diagnosis(run.status).late)
+    if run.verdict.late_state == _STATES["suspect"]:  # Several nodes may share a host's name.
+        late -= {label(one) for one in run.members if one.state == "suspect"}
     return [
         run.verdict.late_state
         if member.state in ("idle", "participant") and label(member) in late

@@ -46,6 +46,7 @@ _LIVE = {
 _CHANGING = (Reason.STOPPING_WORKERS.code, Reason.SERVER_READ_ONLY.code)
 _CAUSES: dict[Reason | None, str] = {
     Reason.WORLDS_FAIL: "its workers fail again and again to connect to each other",
+    Reason.COLLECTIVES_FAIL: "its collectives have failed twice in a row, and may hang again",
     Reason.SERVER_READ_ONLY: "the server cannot store its state",
     Reason.JOIN_TIMEOUT: "its nodes have given up waiting",
 }

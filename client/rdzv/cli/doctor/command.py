@@ -9,6 +9,7 @@ from dataclasses import replace
 import click
 
 from rdzv import endpoint, options
+from rdzv.cli import verdict
 from rdzv.cli.admin import Admin
 from rdzv.cli.common import EXIT_FAILED, EXIT_NO_SERVER, Target, exit_code, say
 from rdzv.cli.doctor import network, node, server
@@ -138,11 +139,14 @@ def _check_settings(target: Target, run: str) -> Iterator[Finding]:
 def _check_run(admin: Admin, run: str) -> Iterator[Finding]:
     """Examine the last generation, because a wrong interface may have ended the job already."""
     status, inside = admin.runs(run)[0], admin.generation(run)
-    if status.phase == "live":
-        yield Finding("run", "ok", "it is live")
-    else:
+    fix = f"`rdzv status {run}` has the details."
+    if status.phase != "live":
         text = f"it is not live: {status.reason or 'no node has joined'}"
-        yield Finding("run", "warning", text, f"`rdzv status {run}` has the details.")
+        yield Finding("run", "warning", text, fix)
+    elif (said := verdict.judge(status)).group == "trouble":
+        yield Finding("run", "warning", f"it is live, but {said.cause}", fix)
+    else:
+        yield Finding("run", "ok", "it is live")
     if inside is None:
         return
     try:

@@ -25,6 +25,9 @@ RECENT_MS, RESTARTS_OFTEN = 600_000, 3
 RECENT_MAX = 100
 """Only this many entries are counted, because a list does that for each run."""
 
+HANG_MS_MAX = 2_400_000
+"""A world that lasts longer has trained. torch's timeout for a collective is at most 30 minutes."""
+
 STARTING_S = 1_800.0
 """Agents watch their workers this long. A script that has no process group never reports."""
 
@@ -117,8 +120,8 @@ def _while_live(
         return Reason.MASTER_UNREACHABLE, names
     if names := [label(member) for member in working if member.connecting]:
         return Reason.NEWCOMERS_CONNECTING, names
-    if live.starting and _worlds_fail(tables, run):
-        return Reason.WORLDS_FAIL, []
+    if failing := _failing_worlds(tables, run, live):
+        return failing, []
     if launches.mixture(live):
         return Reason.MIXED_LAUNCHES, []
     held = run.flaps.holds(tables.t) and launches.has_room(run, live)
@@ -131,13 +134,18 @@ def _while_live(
     return Reason.NEWCOMERS_HELD if held else Reason.RUNNING, []
 
 
-def _worlds_fail(tables: Tables, run: Run) -> bool:
-    """Return True if the workers have come up in neither of the last two worlds after a failure."""
+def _failing_worlds(tables: Tables, run: Run, live: Generation) -> Reason | None:
+    """Notice that the last two worlds have failed without a loss, until one does better."""
     history = tables.histories.of_run.get(run.id)
     entries = () if history is None else reversed(history.entries.values())
     changes = list(islice((one for one in entries if one.event != "action"), 2))
-    failed = (one.code == Reason.REGROUPED.code and one.workers_up_ms is None for one in changes)
-    return len(changes) > 1 and all(failed)
+    if [one.code for one in changes] != [Reason.REGROUPED.code] * 2:
+        return None
+    if live.starting and all(one.workers_up_ms is None for one in changes):
+        return Reason.WORLDS_FAIL
+    # The server sees no steps. A world that hangs as the last one did ends after about as long.
+    lasted_ms, age_ms = changes[0].at_ms - changes[1].at_ms, tables.wall_ms - changes[0].at_ms
+    return Reason.COLLECTIVES_FAIL if age_ms < 2 * lasted_ms <= 2 * HANG_MS_MAX else None
 
 
 def _missing(run: Run) -> _Missing:

@@ -106,6 +106,15 @@ def test_an_elastic_run_pauses_and_needs_a_look_only_if_that_lasts() -> None:
     assert not re.search("restart|SIGTERM", "".join(lines))
 
 
+def test_of_two_nodes_with_one_name_only_the_disconnected_one_is_shown_so() -> None:
+    fleet = Fleet()
+    nodes = [fleet.node("host", node_id=one, run="job").join() for one in ("host-1", "host-2")]
+    nodes[1].lose()
+    with fleet.serve() as server:
+        rows = [line for line in status_of(server, "job", "--nodes") if line.endswith("10.0.0.9")]
+    assert ["disconnected" in row for row in rows] == [False, True]
+
+
 def test_the_wait_for_nodes_does_not_count_as_the_start_of_workers() -> None:
     change = msg.HistoryEntry(
         number=1, event="start", at_ms=0, code="", reason="", gathered_ms=500_000

@@ -9,7 +9,11 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from rdzv import interfaces
 from rdzv.cli import commands
+from rdzv.cli.doctor.node import check_node
+from rdzv_proto.messages import WorkersUp
+from tests.kit.fleet import Fleet
 from tests.unit.client.certificates import DAY, NOW, Authority, server_context
 from tests.unit.client.fake_server import FakeServer
 
@@ -41,6 +45,26 @@ def test_one_fault_gives_one_finding_with_a_fix(
     assert (row["check"], row["result"]) == expected
     assert row["fix"]
     assert result.exit_code == (expected[1] == "failed")
+
+
+@pytest.mark.parametrize(("failed_worlds", "result"), [(0, "ok"), (2, "warning")])
+def test_a_live_run_passes_only_if_it_needs_no_look(failed_worlds: int, result: str) -> None:
+    fleet = Fleet()
+    (node,) = fleet.world("a", run="job")
+    node.ask(WorkersUp(fence=node.live_fence(), elastic=True))
+    for _ in range(failed_worlds):
+        node.join(workers="ready")
+    with fleet.serve() as server:
+        said = CliRunner().invoke(commands.command, f"--server {server.address} doctor job -o json")
+    rows = json.loads(said.output)["checks"]
+    assert [row["result"] for row in rows if row["check"] == "run"] == [result]
+
+
+def test_an_interface_without_a_link_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(interfaces, "dead_link", lambda _: "ib0")
+    *_, found = check_node("127.0.0.1", "", 60)
+    assert (found.result, found.text) == ("failed", "ib0 has no link or no address")
 
 
 def test_each_server_behind_a_name_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:

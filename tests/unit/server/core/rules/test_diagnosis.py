@@ -152,6 +152,29 @@ def test_an_elastic_run_whose_worlds_never_come_up_is_not_running(lab: Lab) -> N
     assert [*codes, found(lab).code] == ["Running", "WorldsFail", "WorldsFail", "Running"]
 
 
+@pytest.mark.parametrize(
+    ("lasted_s", "age_s", "reason"),
+    [
+        (20, 30, "CollectivesFail"),
+        (1800, 1900, "CollectivesFail"),
+        (20, 41, "Running"),
+        (86_400, 1, "Running"),
+    ],
+)
+def test_worlds_that_connect_and_then_fail_are_trouble_until_one_lasts(
+    lab: Lab, lasted_s: int, age_s: int, reason: str
+) -> None:
+    (node,) = lab.world("a")
+    node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+    codes = []
+    for seconds in (lasted_s, age_s):
+        node.join(workers="ready")
+        node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+        lab.stall(seconds)
+        codes.append(found(lab).code)
+    assert codes == ["Running", reason]
+
+
 def test_other_obstacles_have_their_codes(lab: Lab) -> None:
     lab.port_failure = "no port is free"
     lab.node("a", run="NoStorePort", rules=policy(1, worker_store="server")).join()
