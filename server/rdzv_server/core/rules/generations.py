@@ -379,8 +379,8 @@ def note_flap(tables: Tables, run: Run, member: Member) -> None:
     if member.finished or member.admitted_at is None or now - member.admitted_at >= window_s:
         return
     admitted_at = member.admitted_at
-    if tables.read_only and admitted_at >= tables.read_only_at:
-        return  # Nobody has heard of it, and this node may have given up for that reason.
+    if tables.read_only or admitted_at <= tables.writable_at:
+        return  # This node may have given up because the storage held its replies back.
     for other in run.members.values():  # One admission restarted the job once, so it counts once.
         if other.admitted_at == admitted_at:
             other.admitted_at = None

@@ -729,3 +729,20 @@ def test_s28_a_node_that_gives_up_on_a_failing_storage_starts_no_hold(
         impatient.leave("drained")
         steady.join()
     assert lab.run().flaps.holds(lab.now) is not storage_fails
+
+
+@pytest.mark.parametrize("hangs_again", [False, True])
+def test_s28_a_series_of_storage_hangs_starts_no_hold(lab: Lab, hangs_again: bool) -> None:
+    rules = policy(1, 2, last_call_s=0)
+    (steady,) = lab.world("a", rules=rules)
+    for number in range(3):
+        lab.handle(StorageTrouble("a commit hangs"))
+        impatient = lab.node(f"b{number}", rules=rules).join()
+        steady.join()
+        lab.handle(StorageTrouble(""))
+        lab.advance(0.1)
+        if hangs_again:
+            lab.handle(StorageTrouble("a commit hangs"))
+        impatient.leave("drained")
+        steady.join()
+    assert not lab.run().flaps.holds(lab.now)
