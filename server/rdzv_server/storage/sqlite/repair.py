@@ -215,16 +215,15 @@ class _Salvage:
         """Read the rows without the index of keys, which may be the damaged part."""
         rowid = failures = 0
         while rowid < 1 << 62:
-            try:
-                row = self._fetch(_TABLE, rowid)
-            except READ_ERRORS:
-                failures += 1
-                rowid += 1 << max(0, failures - ROWIDS_TRIED)
-                continue
-            if row is None:
-                return
-            self.add(*row[1:])
-            rowid, failures = max(rowid, row[0]) + 1, 0
+            with suppress(*READ_ERRORS):
+                if (row := self._fetch(_TABLE, rowid)) is None:
+                    return
+                self.add(*row[1:])
+                if row[0] >= rowid:  # A bad page may lead many ids to one earlier row.
+                    rowid, failures = row[0] + 1, 0
+                    continue
+            failures += 1
+            rowid += 1 << max(0, failures - ROWIDS_TRIED)
 
     def _walk(self, start: bytes) -> None:
         for direction in _DIRECTIONS:

@@ -581,3 +581,12 @@ def test_the_search_ends_although_a_known_key_cannot_be_found_in_the_index(data:
             patch.setattr(found, "_fetch", Mock(side_effect=errors))  # After those, it stops us.
             found.search([b"epoch"])
         assert found.records == RECORDS
+
+
+def test_the_scan_ends_although_all_row_ids_lead_to_one_earlier_row(data: Path) -> None:
+    with closing(repair._Salvage(files.Files(data / NAME))) as found:
+        first = found._fetch(repair._TABLE, 0)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(found, "_fetch", Mock(side_effect=[first] * 1_000))
+            found._scan_table()
+        assert found.records == RECORDS
