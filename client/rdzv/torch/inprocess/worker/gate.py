@@ -15,7 +15,7 @@ import logging
 import sys
 import traceback
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Any
 
@@ -32,8 +32,9 @@ from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup
 from rdzv.torch.inprocess.worker.groups import CollectiveMark, describe, is_collective_error
 from rdzv.torch.inprocess.worker.link import Link, WorldEnded
 from rdzv.torch.inprocess.worker.outer import (
-    Habits,
+    Classes,
     OuterSteps,
+    Wrapper,
     autograd_nodes,
     callers_of_step,
     wraps,
@@ -157,10 +158,9 @@ class StepGate:
             "each change of the world, so move it before the step, or keep the value in a dict"
         )
         self._strays = StrayOptimizers()
-        self._wrappers: list[object] = []
+        self._wrappers: list[Wrapper] = []
         """The objects around the optimizers. The next world knows them from its first step."""
-        self._habits: Habits = {}
-        self._trainers: weakref.WeakSet[type] = weakref.WeakSet()
+        self._classes = Classes()
         self._scalers: weakref.WeakSet[GradScaler] = weakref.WeakSet()
         self._find_scalers()  # They cannot be found once the loop has frozen the heap.
         self._reset(Parts(()))
@@ -175,9 +175,7 @@ class StepGate:
         self._buffers = Buffers(parts.trained_modules(), witnesses[0])
         self._types = Types(parts, witnesses)
         enter_early = functools.partial(self._enter, early=True)
-        self._outer = OuterSteps(
-            parts.optimizers, witnesses, self._habits, self._trainers, enter_early
-        )
+        self._outer = OuterSteps(parts.optimizers, witnesses, self._classes, enter_early)
         self._not_called = list(parts.optimizers)
         """The first step of each of these shows its wrappers."""
         self._weights: dict[torch.Tensor, torch.Tensor] = {}
@@ -203,9 +201,7 @@ class StepGate:
         for optimizer in parts.optimizers:
             self._hook_into(optimizer)
         known, self._wrappers = self._wrappers, []
-        self._watch_wrappers([*parts.given, *known])
-        for gone in self._habits.keys() - map(id, self._wrappers):
-            del self._habits[gone]
+        self._watch_wrappers([*known, *map(Wrapper, parts.given)])
         self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_any))
         self._hooks.enter_context(watching(AROUND_DDP, parts.freezing.wrapping))
         self._hooks.enter_context(watching(AROUND_LOAD, self._buffers.loading))
@@ -295,20 +291,23 @@ class StepGate:
 
     def remove(self) -> None:
         self._hooks.close()
-        self._wrappers = self._outer.still_in_use(self._wrappers)
 
     def release(self) -> None:
         """Forget the guarded objects for good."""
         self.remove()
         self._reset(Parts(()))
         self._wrappers.clear()
-        self._habits.clear()
 
-    def _watch_wrappers(self, candidates: list[object]) -> None:
-        for one in candidates:
-            if wraps(one, self._parts.optimizers) and id(one) not in map(id, self._wrappers):
-                self._wrappers.append(one)
-                self._hooks.enter_context(self._outer.watching(one))
+    def _watch_wrappers(self, candidates: Iterable[Wrapper]) -> list[Wrapper]:
+        """Return those that are new."""
+        before = len(self._wrappers)
+        for wrapper in candidates:
+            one = wrapper.find()
+            is_known = any(one is other.find() for other in self._wrappers)
+            if not is_known and wraps(one, self._parts.optimizers):
+                self._wrappers.append(wrapper)
+                self._hooks.callback(self._outer.watch(wrapper))
+        return self._wrappers[before:]
 
     def _find_scalers(self) -> list[GradScaler]:
         """Return all of them, because one may be inside another object, or not be state at all."""
@@ -393,8 +392,8 @@ class StepGate:
         if self._depth == 0:  # A subclass may call the `step` of its base, which has hooks too.
             if optimizer in self._not_called:
                 self._not_called.remove(optimizer)
-                self._watch_wrappers(callers := callers_of_step())
-                self._outer.called.update(map(id, callers))
+                for found in self._watch_wrappers(map(Wrapper, callers_of_step())):
+                    self._outer.note_found(found, optimizer)
             if not self._outer.has_passed(optimizer):
                 self._enter(optimizer)
             elif self._flag is not None and self._mark.passed():

@@ -5,12 +5,12 @@ schedule-free wrapper has swapped the weights by then, and LARC has zeroed the w
 wrapper does such a thing, its own step is gated.
 """
 
-import contextlib
 import copy
 import functools
 import sys
 import traceback
-from collections.abc import Callable, Iterator, MutableSet
+import weakref
+from collections.abc import Callable
 from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
@@ -24,10 +24,35 @@ from rdzv.torch.inprocess.worker.undo import Witness
 NESTING_MAX = 3
 """Wrappers may wrap each other, as LARC does with an optimizer that Accelerate has prepared."""
 
-Habits = dict[int, Optimizer | None]
-"""The inner optimizer of each wrapper that changes something first. A wrapper that does not always
-step it has None, because a pause before its own step could split an accumulation.
-"""
+Settings = list[tuple[dict[str, Any], dict[str, Any]]]
+"""Each parameter group, and a copy of it."""
+
+
+class Wrapper:
+    """What the worlds have shown of one wrapper. It keeps no trainer of an old world alive."""
+
+    def __init__(self, one: object) -> None:
+        self.find, self.kind = _weakly(one), type(one)
+        self.gated_for: Optimizer | None = None
+        """Its inner optimizer, once it has changed something before that one's step."""
+        self.accumulates = False
+        """It does not always step that one. A pause before its own step could split a batch."""
+
+
+class Classes:
+    """What the worlds have shown of classes. A script may make its wrappers anew in each world."""
+
+    def __init__(self) -> None:
+        self.trainers: weakref.WeakSet[type] = weakref.WeakSet()
+        """Their last `step` made a forward pass before the inner one."""
+        self.gated: weakref.WeakSet[type] = weakref.WeakSet()
+
+
+def _weakly(one: object) -> Callable[[], Any]:
+    try:
+        return weakref.ref(one)
+    except TypeError:  # A subclass of `tuple`, for example.
+        return lambda: one
 
 
 def autograd_nodes() -> int:
@@ -64,6 +89,19 @@ def _is_closure(given: list[object]) -> bool:
     return len(given) == 1 and callable(given[0]) and not isinstance(given[0], torch.nn.Module)
 
 
+def _put_back(holder: Any, replacement: Any, *, is_inherited: bool) -> None:
+    if holder is None or replacement is None or vars(holder).get("step") is not replacement:
+        return
+    if is_inherited:
+        del holder.step
+    else:
+        holder.step = replacement.__wrapped__
+
+
+def _settings(optimizers: list[Optimizer]) -> Settings:
+    return [(group, dict(group)) for one in optimizers for group in one.param_groups]
+
+
 class _Counts(NamedTuple):
     """These show what a call has done: a forward pass, or a step of the inner optimizer."""
 
@@ -74,11 +112,9 @@ class _Counts(NamedTuple):
 class _Call(NamedTuple):
     """A wrapper's step, from its beginning until the inner step has ended."""
 
-    wrapper: int
-    kind: type
+    wrapper: Wrapper
     nodes: int
-    settings: list[tuple[dict[str, Any], dict[str, Any]]]
-    """Each parameter group, and a copy of it."""
+    settings: Settings
 
     def has_changed_settings(self) -> bool:
         return any(now.get(key) is not old[key] for now, old in self.settings for key in old)
@@ -89,8 +125,7 @@ class OuterSteps:
 
     Args:
         witnesses: The gate keeps them at the weights after the last inner step.
-        habits: What earlier worlds have shown of the wrappers. This world adds to it.
-        trainers: The classes whose last `step` made a forward pass before the inner one.
+        classes: This world adds to what they know.
         enter_gate: Raises if the inner optimizer may not step.
     """
 
@@ -98,82 +133,91 @@ class OuterSteps:
         self,
         optimizers: list[Optimizer],
         witnesses: list[Witness],
-        habits: Habits,
-        trainers: MutableSet[type],
+        classes: Classes,
         enter_gate: Callable[[Optimizer], None],
     ) -> None:
         self._optimizers, self._enter_gate = optimizers, enter_gate
         self._before_call, self._after_step = copy.copy(witnesses[0]), witnesses
         self.changed_late: set[Witness] = set()
         """A wrapper has changed these after the inner step, as Lookahead does."""
-        self._habits, self._trainers = habits, trainers
-        self.called: set[int] = set()
-        """The ids of the wrappers that this world has used."""
+        self._trainers, self._gated_classes = classes.trainers, classes.gated
+        self._at_start = {id(one): _settings([one]) for one in optimizers}
+        self._unseen: Settings = []
+        """Stands in for the settings before a wrapper's step that began before it was found."""
         self._call: _Call | None = None
         self._gated: Optimizer | None = None
         self._inner_steps = 0
 
-    @contextlib.contextmanager
-    def watching(self, wrapper: Any) -> Iterator[None]:
-        """A scheduler puts its own `step` on the object. Otherwise replace that of the class,
-        because the object's attributes may be its state.
+    def watch(self, wrapper: Wrapper) -> Callable[[], None]:
+        """Return the function that ends this. It must not refer to the wrapped object either.
+
+        A scheduler puts its own `step` on the object. Otherwise replace that of the class, because
+        the object's attributes may be its state.
         """
-        on_object = "step" in vars(wrapper)
-        holder = wrapper if on_object else type(wrapper)
-        own, step, is_active = vars(holder).get("step"), holder.step, True
+        on_object = "step" in vars(target := wrapper.find())
+        holder: Any = target if on_object else wrapper.kind
+        is_inherited, step, is_active = "step" not in vars(holder), holder.step, True
 
         @functools.wraps(step)
         def watched(one: Any, *args: Any, **kwargs: Any) -> Any:
             call = functools.partial(step, *(() if on_object else (one,)), *args, **kwargs)
-            if not (is_active and one is wrapper):
+            if not (is_active and one is wrapper.find()):
                 return call()
             # A closure or a batch means collectives, which must come before the gate.
             given = [x for x in (*args, *kwargs.values()) if x is not None]
-            began = self._begin(one, is_plain=not given)
+            began = self._begin(wrapper, is_plain=not given)
             result = call()
             self._end(began, has_closure=_is_closure(given))
             return result
 
-        holder.step = replacement = MethodType(watched, wrapper) if on_object else watched
-        try:
-            yield
-        finally:
+        holder.step = replacement = MethodType(watched, target) if on_object else watched
+        find_holder, find_replacement = _weakly(holder), _weakly(replacement)
+
+        def stop() -> None:
+            nonlocal is_active
             is_active = False  # A scheduler from this world may keep the replacement.
-            if vars(holder).get("step") is replacement:
-                if own is None:
-                    del holder.step
-                else:
-                    holder.step = own
+            _put_back(find_holder(), find_replacement(), is_inherited=is_inherited)
+
+        return stop
+
+    def note_found(self, wrapper: Wrapper, inner: Optimizer) -> None:
+        """A new wrapper is in the middle of its step, and `inner` is about to make its first."""
+        if wrapper.kind in self._gated_classes:
+            wrapper.gated_for = inner
+        elif wrapper.kind in self._trainers:
+            return
+        # Scripts often scale the rate for each world, and would not do that a second time.
+        self._unseen = [
+            (group, {key: value for key, value in old.items() if key not in ("lr", "params")})
+            for group, old in self._at_start[id(inner)]
+        ]
 
     def has_passed(self, inner: Optimizer) -> bool:
         """Call this before an inner step. Return True if its wrapper has been through the gate."""
         gated, self._gated = self._gated, None
-        call = None if gated is not None else self._plain_call()
-        if call is not None and (call.has_changed_settings() or self._before_call.changed()):
-            self._habits.setdefault(call.wrapper, inner)
-        if call is not None:
-            self._trainers.discard(call.kind)
+        if gated is None and (call := self._plain_call()) is not None:
+            wrapper = call.wrapper
+            is_open = wrapper.gated_for is None and not wrapper.accumulates
+            if is_open and (call.has_changed_settings() or self._before_call.changed()):
+                wrapper.gated_for = inner
+                self._gated_classes.add(wrapper.kind)
+            self._trainers.discard(wrapper.kind)
         elif gated is None and self._call is not None:
-            self._trainers.add(self._call.kind)
+            self._trainers.add(self._call.wrapper.kind)
         return gated is inner
 
-    def still_in_use(self, wrappers: list[object]) -> list[object]:
-        """Leave out those that were replaced. A script may make a new trainer in each world."""
-        used = {type(one) for one in wrappers if id(one) in self.called}
-        kept = self.called | {one for one, inner in self._habits.items() if inner is not None}
-        return [one for one in wrappers if id(one) in kept or type(one) not in used]
-
     def note_inner_step(self) -> None:
-        self._call = None
+        self._call, self._unseen = None, []
         self._inner_steps += 1
 
     def roll_back(self) -> bool:
         """Undo the settings of a wrapper's unfinished step. Return True if it has torn weights."""
-        if (call := self._plain_call()) is None:
-            return False
-        for group, old in call.settings:
+        call = self._plain_call()
+        for group, old in self._unseen if call is None else call.settings:
             group.update(old)
-        return call.kind not in self._trainers and self._before_call.changed()
+        if call is None:
+            return False
+        return call.wrapper.kind not in self._trainers and self._before_call.changed()
 
     def _plain_call(self) -> _Call | None:
         """A `step` with a forward pass belongs to a trainer, which is part of the script."""
@@ -181,21 +225,22 @@ class OuterSteps:
         return call if call is not None and call.nodes == autograd_nodes() else None
 
     @torch.compiler.disable
-    def _begin(self, one: object, *, is_plain: bool) -> _Counts:
-        self.called.add(wrapper := id(one))
+    def _begin(self, wrapper: Wrapper, *, is_plain: bool) -> _Counts:
         if is_plain and self._plain_call() is None:  # The outermost wrapper counts.
-            if (inner := self._habits.get(wrapper)) is not None:
+            if self._call is not None and self._gated is None:  # A trainer steps through this one.
+                self._trainers.add(self._call.wrapper.kind)
+            if (inner := wrapper.gated_for) is not None:
                 self._enter_gate(inner)
             self._before_call.note()
-            settings = [(g, dict(g)) for each in self._optimizers for g in each.param_groups]
-            self._call = _Call(wrapper, type(one), autograd_nodes(), settings)
+            self._call = _Call(wrapper, autograd_nodes(), _settings(self._optimizers))
             self._gated = inner
         return _Counts(autograd_nodes(), self._inner_steps)
 
     @torch.compiler.disable
     def _end(self, began: _Counts, *, has_closure: bool) -> None:
         if self._call is not None:
-            self._habits[self._call.wrapper] = None
+            self._call.wrapper.gated_for, self._call.wrapper.accumulates = None, True
+            self._gated_classes.discard(self._call.wrapper.kind)
         if began.inner_steps == self._inner_steps:
             # It may be a trainer's validation, for which the script has put in other weights.
             if self._plain_call() is not None and self._before_call.changed():

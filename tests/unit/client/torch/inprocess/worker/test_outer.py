@@ -157,11 +157,12 @@ def test_a_scaler_that_was_not_passed_forgets_the_interrupted_step_too(
     one.scaler.unscale_(one.optimizers[0])
 
 
-@pytest.mark.parametrize("steps", [1, 3], ids=["undone", "gated"])
+@pytest.mark.parametrize("steps", [0, 1, 3], ids=["unseen", "undone", "gated"])
 def test_a_wrapper_that_was_not_passed_gets_its_settings_back(one: Guarded, steps: int) -> None:
     (group,) = one.optimizers[0].param_groups
     wrapper = Wrapper(one.optimizers[0], lambda: group.update(weight_decay=0))
     wrapper.after = lambda: group.update(weight_decay=0.5)
+    wrapper.after()
     one.gate.guard(Parts((one.model, wrapper.inner)))
     for _ in range(steps):
         step_through(one, wrapper)
@@ -212,7 +213,8 @@ def test_a_wrapper_that_accumulates_is_paused_only_at_its_inner_step(one: Guarde
     one.gate.on_iteration = lambda _: gated.append(wrapper.calls)
     for _ in range(8):
         wrapper.step()
-    assert wrapper in one.gate._wrappers, "it is found through the wrapper between them"
+    found = [known.find() for known in one.gate._wrappers]
+    assert wrapper in found, "it is found through the wrapper between them"
     assert gated == [2, 4, 6, 8]
 
 
@@ -301,26 +303,39 @@ def test_the_name_of_a_trainers_method_does_not_change_what_is_undone(
     assert outcomes == [(change == "swap", change == "back to the best")] * 2
 
 
-def test_the_trainers_of_earlier_worlds_are_freed(one: Guarded) -> None:
+@pytest.mark.parametrize("kind", ["plain", "sets the rate", "has its own step"])
+def test_the_trainers_of_earlier_worlds_are_freed(one: Guarded, kind: str) -> None:
     class Trainer:
         def __init__(self) -> None:
             self.optimizer = one.optimizers[0]
+            if kind == "has its own step":  # As after `self.step = torch.compile(self.step)`.
+                vars(self)["step"] = self.step
 
         def step(self) -> None:
-            train(one, "01")
+            if kind == "sets the rate":
+                self.optimizer.param_groups[0]["lr"] *= 0.9
+                self.optimizer.step()
+            else:
+                train(one, "01")
 
     alive: weakref.WeakSet[Trainer] = weakref.WeakSet()
     for _ in range(5):
         one.begin()
         alive.add(trainer := Trainer())
         trainer.step()
+        trainer.step()
+        gc.collect()
+        assert list(alive) == [trainer]
         one.gate.roll_back()
-    gc.collect()
-    assert list(alive) == [trainer]
 
 
 @pytest.mark.parametrize("change", ["clipping", "a swap that is taken back"])
-def test_a_trainer_without_arguments_is_no_wrapper_that_was_torn(one: Guarded, change: str) -> None:
+@pytest.mark.parametrize("through_a_wrapper", [False, True])
+def test_a_trainer_without_arguments_is_no_wrapper_that_was_torn(
+    one: Guarded, change: str, through_a_wrapper: bool
+) -> None:
+    wrapper = Wrapper(one.optimizers[0], lambda: None)
+
     class Trainer:
         fails = False
 
@@ -332,7 +347,10 @@ def test_a_trainer_without_arguments_is_no_wrapper_that_was_torn(one: Guarded, c
                 weight.mul_(0.99)
             if self.fails:
                 raise ConnectionResetError
-            train(one, "01")
+            if through_a_wrapper:
+                step_through(one, wrapper)
+            else:
+                train(one, "01")
 
     one.begin()
     trainer, weight = Trainer(), one.model[0].weight.data
@@ -375,3 +393,26 @@ def test_a_known_wrapper_stays_gated_after_a_world_that_used_only_its_twin(one: 
     with pytest.raises(WorldEnded):
         step_through(one, wrapper)
     assert one.gate.roll_back() == 0
+
+
+def test_a_wrapper_that_is_made_in_each_world_is_gated_like_the_last_one(one: Guarded) -> None:
+    for steps in (2, 1):
+        one.begin()
+        wrapper = Wrapper(one.optimizers[0], lambda: one.model[0].weight.data.mul_(2))
+        for _ in range(steps):
+            step_through(one, wrapper)
+    before = one.state()
+    one.link.begin_step = lambda: "a node arrives"
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert (one.gate.roll_back(), one.state()) == (1, before)
+
+
+def test_a_first_step_that_is_refused_keeps_the_rate_that_the_script_has_set(one: Guarded) -> None:
+    one.begin()
+    (group,) = one.optimizers[0].param_groups
+    group["lr"] = 0.123
+    one.shut()
+    with pytest.raises(WorldEnded):
+        step_through(one, Wrapper(one.optimizers[0], lambda: None))
+    assert (one.gate.roll_back(), group["lr"]) == (0, 0.123)
