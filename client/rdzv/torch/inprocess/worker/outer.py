@@ -24,6 +24,11 @@ from rdzv.torch.inprocess.worker.undo import Witness
 NESTING_MAX = 3
 """Wrappers may wrap each other, as LARC does with an optimizer that Accelerate has prepared."""
 
+STEADY_STEPS = 10
+"""A wrapper that skips a step may accumulate, and a pause before its own step would split a batch.
+If this many steps follow in a row, it has only met an overflow.
+"""
+
 Settings = list[tuple[dict[str, Any], dict[str, Any]]]
 """Each parameter group, and a copy of it."""
 
@@ -35,8 +40,8 @@ class Wrapper:
         self.find, self.kind = _weakly(one), type(one)
         self.gated_for: Optimizer | None = None
         """Its inner optimizer, once it has changed something before that one's step."""
-        self.accumulates = False
-        """It does not always step that one. A pause before its own step could split a batch."""
+        self.doubts = 0
+        """It has skipped an inner step, and must make this many before it is gated again."""
 
 
 class Classes:
@@ -102,6 +107,13 @@ def _settings(optimizers: list[Optimizer]) -> Settings:
     return [(group, dict(group)) for one in optimizers for group in one.param_groups]
 
 
+def _resume_decay(before: Settings) -> None:
+    """LARC and LARS zero it around the inner step. Other changes may be the script's, and stay."""
+    for group, old in before:
+        if isinstance(decay := group.get("weight_decay"), int | float) and decay == 0:
+            group["weight_decay"] = old.get("weight_decay", decay)
+
+
 class _Counts(NamedTuple):
     """These show what a call has done: a forward pass, or a step of the inner optimizer."""
 
@@ -142,8 +154,8 @@ class OuterSteps:
         """A wrapper has changed these after the inner step, as Lookahead does."""
         self._trainers, self._gated_classes = classes.trainers, classes.gated
         self._at_start = {id(one): _settings([one]) for one in optimizers}
-        self._unseen: Settings = []
-        """Stands in for the settings before a wrapper's step that began before it was found."""
+        self._before_any_call: Settings = []
+        """The settings before a step that may be a trainer's, or began before it was found."""
         self._call: _Call | None = None
         self._gated: Optimizer | None = None
         self._inner_steps = 0
@@ -184,20 +196,15 @@ class OuterSteps:
         """A new wrapper is in the middle of its step, and `inner` is about to make its first."""
         if wrapper.kind in self._gated_classes:
             wrapper.gated_for = inner
-        elif wrapper.kind in self._trainers:
-            return
-        # Scripts often scale the rate for each world, and would not do that a second time.
-        self._unseen = [
-            (group, {key: value for key, value in old.items() if key not in ("lr", "params")})
-            for group, old in self._at_start[id(inner)]
-        ]
+        self._before_any_call = self._before_any_call or self._at_start[id(inner)]
 
     def has_passed(self, inner: Optimizer) -> bool:
         """Call this before an inner step. Return True if its wrapper has been through the gate."""
         gated, self._gated = self._gated, None
         if gated is None and (call := self._plain_call()) is not None:
             wrapper = call.wrapper
-            is_open = wrapper.gated_for is None and not wrapper.accumulates
+            is_open = wrapper.gated_for is None and not wrapper.doubts
+            wrapper.doubts = max(0, wrapper.doubts - 1)
             if is_open and (call.has_changed_settings() or self._before_call.changed()):
                 wrapper.gated_for = inner
                 self._gated_classes.add(wrapper.kind)
@@ -207,16 +214,16 @@ class OuterSteps:
         return gated is inner
 
     def note_inner_step(self) -> None:
-        self._call, self._unseen = None, []
+        self._call, self._before_any_call = None, []
         self._inner_steps += 1
 
     def roll_back(self) -> bool:
         """Undo the settings of a wrapper's unfinished step. Return True if it has torn weights."""
-        call = self._plain_call()
-        for group, old in self._unseen if call is None else call.settings:
-            group.update(old)
-        if call is None:
+        if (call := self._plain_call()) is None:
+            _resume_decay(self._before_any_call)
             return False
+        for group, old in call.settings:
+            group.update(old)
         return call.wrapper.kind not in self._trainers and self._before_call.changed()
 
     def _plain_call(self) -> _Call | None:
@@ -226,6 +233,7 @@ class OuterSteps:
 
     @torch.compiler.disable
     def _begin(self, wrapper: Wrapper, *, is_plain: bool) -> _Counts:
+        self._before_any_call = self._before_any_call or _settings(self._optimizers)
         if is_plain and self._plain_call() is None:  # The outermost wrapper counts.
             if self._call is not None and self._gated is None:  # A trainer steps through this one.
                 self._trainers.add(self._call.wrapper.kind)
@@ -239,7 +247,7 @@ class OuterSteps:
     @torch.compiler.disable
     def _end(self, began: _Counts, *, has_closure: bool) -> None:
         if self._call is not None:
-            self._call.wrapper.gated_for, self._call.wrapper.accumulates = None, True
+            self._call.wrapper.gated_for, self._call.wrapper.doubts = None, STEADY_STEPS
             self._gated_classes.discard(self._call.wrapper.kind)
         if began.inner_steps == self._inner_steps:
             # It may be a trainer's validation, for which the script has put in other weights.
@@ -252,3 +260,4 @@ class OuterSteps:
             unknown = [one for one in self._after_step if one not in self.changed_late]
             self.changed_late.update(one for one in unknown if one.changed())
         self._call = self._gated = None
+        self._before_any_call = []

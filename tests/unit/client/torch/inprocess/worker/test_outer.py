@@ -13,7 +13,7 @@ import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
 from rdzv.torch.inprocess.state.parts import Parts
-from rdzv.torch.inprocess.worker import gate
+from rdzv.torch.inprocess.worker import gate, outer
 from rdzv.torch.inprocess.worker.link import WorldEnded
 from tests.unit.client.torch.inprocess.worker.guarded import Guarded, train
 
@@ -416,3 +416,41 @@ def test_a_first_step_that_is_refused_keeps_the_rate_that_the_script_has_set(one
     with pytest.raises(WorldEnded):
         step_through(one, Wrapper(one.optimizers[0], lambda: None))
     assert (one.gate.roll_back(), group["lr"]) == (0, 0.123)
+
+
+@pytest.mark.parametrize("looks_like_a_trainer", ["takes a norm", "takes an argument"])
+def test_a_pause_never_leaves_the_decay_at_zero(one: Guarded, looks_like_a_trainer: str) -> None:
+    class Larc:
+        def __init__(self) -> None:
+            self.inner = one.optimizers[0]
+
+        def step(self, *_: object) -> None:
+            if looks_like_a_trainer == "takes a norm":
+                one.model[0].weight.norm()
+            decay, group["weight_decay"] = group["weight_decay"], 0
+            self.inner.step()
+            group["weight_decay"] = decay
+
+    one.begin()
+    (group,), larc = one.optimizers[0].param_groups, Larc()
+    arguments = [1] if looks_like_a_trainer == "takes an argument" else []
+    larc.step(*arguments)
+    group["weight_decay"] = 0.5
+    one.link.begin_step = lambda: "a node arrives"
+    with pytest.raises(WorldEnded):
+        larc.step(*arguments)
+    assert (one.gate.roll_back(), group["weight_decay"]) == (1, 0.5)
+
+
+def test_a_wrapper_that_has_once_skipped_a_step_is_gated_again(one: Guarded) -> None:
+    wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(0.9))
+    wrapper.inner = Mock()
+    step_through(one, wrapper)
+    wrapper.inner = one.optimizers[0]
+    for _ in range(steps := outer.STEADY_STEPS + 1):
+        step_through(one, wrapper)
+    before = one.state()
+    one.link.begin_step = lambda: "a node arrives"
+    with pytest.raises(WorldEnded):
+        step_through(one, wrapper)
+    assert (one.gate.roll_back(), one.state()) == (steps, before)
