@@ -296,6 +296,24 @@ def check(path: str) -> bool:
     return True
 
 
+def check_readable(path: str) -> None:
+    """Raise `StorageError` if a sector of this file, if it exists, cannot be read."""
+    try:
+        with open(path, "rb") as file:
+            while file.read(_CHUNK):
+                pass
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        raise StorageError(
+            f"{path}: the disk cannot read all of it, so nothing was changed. Copy each file of "
+            "the folder with `dd conv=noerror,sync bs=512` or `ddrescue`, and repair that copy",
+            "io",
+        ) from None
+
+
 def looks_empty(path: str) -> bool:
     """Return whether SQLite sees no content in a file. It deletes the log of such a database."""
     return not os.path.exists(path) or os.path.getsize(path) <= 1  # It counts one byte as none.

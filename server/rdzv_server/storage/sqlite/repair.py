@@ -101,6 +101,8 @@ def repair(
             return _resume(paths)
         for name in (*paths.kept, paths.shm):
             files.check(name)
+        files.check_readable(paths.wal)  # SQLite would read nothing, not even the database.
+        files.check_readable(paths.acked)
         with files.keeping(paths.wal):
             records, report = _recover(paths, layout)
         kept = rewrite(records)

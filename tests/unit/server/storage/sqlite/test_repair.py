@@ -590,3 +590,17 @@ def test_the_scan_ends_although_all_row_ids_lead_to_one_earlier_row(data: Path) 
             patch.setattr(found, "_fetch", Mock(side_effect=[first] * 1_000))
             found._scan_table()
         assert found.records == RECORDS
+
+
+@pytest.mark.parametrize("tail", ["-wal", "-acked"])
+def test_an_unreadable_sector_beside_the_database_costs_no_record(
+    data: Path, monkeypatch: pytest.MonkeyPatch, tail: str
+) -> None:
+    def open_failing(path: str, mode: str) -> object:
+        return open("/proc/self/mem" if path.endswith(tail) else path, mode)  # It gives EIO.
+
+    before = names(data)
+    monkeypatch.setattr(files, "open", open_failing, raising=False)
+    with pytest.raises(StorageError, match=r"nothing was changed.*ddrescue"):
+        repaired(data)
+    assert names(data) == before
