@@ -6,14 +6,18 @@ from rdzv import interfaces
 from rdzv.torch.inprocess.patience import NEWCOMER_RETRIES_MAX, RETRIES_MAX
 
 
-def check_failures(count: int, reason: str, *, is_new: bool) -> None:
-    """A node that may be the cause gives up sooner than the others, so they keep their state."""
+def check_failures(count: int, reason: str, *, is_new: bool, unconnected: int = 0) -> None:
+    """A node that may be the cause gives up sooner than the others, so they keep their state.
+
+    Args:
+        count: The worlds that have failed in a row. It starts again when a node comes or goes.
+        unconnected: The worlds since this worker last reached the others, whatever ended them.
+    """
     limit = NEWCOMER_RETRIES_MAX if is_new else RETRIES_MAX
-    if count < min(limit, RETRIES_MAX - 1):
-        return
-    if dead := interfaces.dead_link(os.environ):
+    failed = max(count, unconnected + (not is_new))  # Its last good world has ended too.
+    if failed >= min(limit, RETRIES_MAX - 1) and (dead := interfaces.dead_link(os.environ)):
         raise RuntimeError(
-            f"{count} worlds in a row have failed, and this node's interface {dead} has no link "
+            f"{failed} worlds in a row have failed, and this node's interface {dead} has no link "
             f"or no address. Check its cable and its switch port. At last, {reason}"
         )
     if count >= limit:

@@ -23,3 +23,14 @@ def test_a_node_that_may_be_the_cause_gives_up_before_the_others(
         check_failures(count, "it timed out", is_new=is_new)
     with pytest.raises(RuntimeError, match=text):
         check_failures(limit, "it timed out", is_new=is_new)
+
+
+def test_nodes_that_come_and_go_do_not_keep_one_without_a_link_in_the_job(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(interfaces, "dead_link", lambda _: "")
+    check_failures(0, "a node joined", is_new=False, unconnected=100)
+    monkeypatch.setattr(interfaces, "dead_link", lambda _: "ib0")
+    check_failures(0, "a node joined", is_new=False, unconnected=3)
+    with pytest.raises(RuntimeError, match=r"5 worlds .* ib0 has no link"):
+        check_failures(0, "a node joined", is_new=False, unconnected=4)
