@@ -4,7 +4,7 @@ import ctypes
 import functools
 import socket
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from rdzv_proto import bounds, limits
 from rdzv_proto.messages import Interface
@@ -72,7 +72,7 @@ def in_use(host: str, environ: Mapping[str, str]) -> list[Interface]:
     ]
 
 
-def dead_link(environ: Mapping[str, str]) -> str:
+def dead_link(environ: Mapping[str, str], uses: Iterable[str] = VARIABLES) -> str:
     """Name an interface that a variable asks for, and that lacks a link or an address.
 
     A network manager removes the addresses of a dead link, so they do not show what exists.
@@ -80,8 +80,8 @@ def dead_link(environ: Mapping[str, str]) -> str:
     if not (running := addresses(_IFF_UP | _IFF_RUNNING)):  # A sandbox may show no link at all.
         return ""
     present = [(name, "") for _, name in socket.if_nameindex()]
-    for use, variable in VARIABLES.items():
-        setting = environ.get(variable, "")
+    for use in uses:
+        setting = environ.get(variable := VARIABLES[use], "")
         # gloo needs each interface of its list. NCCL takes those that work.
         for needed in filter(None, setting.split(",") if use == "gloo" else [setting]):
             first = next(_selected(use, needed, present), None)

@@ -37,7 +37,7 @@ def check_node(local: str, observed: str, timeout_s: float) -> Iterator[Finding]
         if not one.address:
             text = f"{variable}={one.name} matches no interface that is up and has an address"
             yield Finding("interface", "failed", text, fix)
-        elif dead := interfaces.dead_link({variable: os.environ[variable]}):
+        elif dead := interfaces.dead_link(os.environ, [use]):
             text = f"{dead} has no link or no address"
             yield Finding("interface", "failed", text, "Check its cable and its switch port.")
         elif one.name in ("lo", "docker0"):

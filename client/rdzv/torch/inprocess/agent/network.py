@@ -18,13 +18,14 @@ def await_link(run: str, failure: str, limit_s: float, is_refused: Callable[[], 
     New ones would pause the other nodes in vain, and use up --max-restarts. Without that failure a
     dead link proves nothing, because the job may not need the interface.
     """
-    dead = interfaces.dead_link(os.environ)
+    uses = [use for use, variable in interfaces.VARIABLES.items() if variable in failure]
+    dead = interfaces.dead_link(os.environ, uses)
     if not dead or dead not in failure:
         return
     text = "rdzv[%s] interface %s has no link. New workers start when it is back, within %g s"
     log.warning(text, run, dead, limit_s)
     deadline = time.monotonic() + limit_s
-    while interfaces.dead_link(os.environ) == dead and not is_refused():
+    while interfaces.dead_link(os.environ, uses) and not is_refused():
         if time.monotonic() >= deadline:
             raise JoinTimeout(
                 f"this node's interface {dead} has had no link for {limit_s:g} s (join_timeout)",

@@ -6,7 +6,9 @@ from rdzv import interfaces
 from rdzv.torch.inprocess.patience import NEWCOMER_RETRIES_MAX, RETRIES_MAX
 
 
-def check_failures(count: int, reason: str, *, is_new: bool, unconnected: int = 0) -> None:
+def check_failures(
+    count: int, reason: str, *, is_new: bool, unconnected: int = 0, has_nccl: bool = False
+) -> None:
     """A node that may be the cause gives up sooner than the others, so they keep their state.
 
     Args:
@@ -15,7 +17,8 @@ def check_failures(count: int, reason: str, *, is_new: bool, unconnected: int = 
     """
     limit = NEWCOMER_RETRIES_MAX if is_new else RETRIES_MAX
     failed = max(count, unconnected + (not is_new))  # Its last good world has ended too.
-    if failed >= min(limit, RETRIES_MAX - 1) and (dead := interfaces.dead_link(os.environ)):
+    uses = ("nccl", "gloo") if has_nccl else ("gloo",)
+    if failed >= min(limit, RETRIES_MAX - 1) and (dead := interfaces.dead_link(os.environ, uses)):
         raise RuntimeError(
             f"{failed} worlds in a row have failed, and this node's interface {dead} has no link "
             f"or no address. Check its cable and its switch port. At last, {reason}"

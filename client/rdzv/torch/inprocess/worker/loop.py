@@ -480,7 +480,11 @@ class _Trainer(Ordinary):
         proven = self._connected_in < link.first_try
         established = self._state.version > BUILT or (self._state.version == BUILT and proven)
         check_failures(
-            stay.retries, stay.reason, is_new=not established, unconnected=self._unconnected
+            stay.retries,
+            stay.reason,
+            is_new=not established,
+            unconnected=self._unconnected,
+            has_nccl=self._device.type == "cuda",
         )
         try:
             self._gate.check()

@@ -62,7 +62,7 @@ def test_a_live_run_passes_only_if_it_needs_no_look(failed_worlds: int, result: 
 
 def test_an_interface_without_a_link_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setattr(interfaces, "dead_link", lambda _: "ib0")
+    monkeypatch.setattr(interfaces, "dead_link", lambda *_: "ib0")
     *_, found = check_node("127.0.0.1", "", 60)
     assert (found.result, found.text) == ("failed", "ib0 has no link or no address")
 

@@ -22,7 +22,7 @@ class Outage:
     def sleep(self, seconds: float) -> None:
         self.now += seconds
 
-    def dead_link(self, _: object) -> str:
+    def dead_link(self, *_: object) -> str:
         return "ib0 (NCCL_SOCKET_IFNAME)" if self.now < self.ends_at else ""
 
 
