@@ -309,6 +309,20 @@ class StepGate:
                 self._hooks.callback(self._outer.watch(wrapper))
         return self._wrappers[before:]
 
+    def _find_wrappers(self, optimizer: torch.optim.Optimizer) -> None:
+        """Look at the callers of a first step, and of one whose weight decay has vanished."""
+        if optimizer in self._not_called:
+            self._not_called.remove(optimizer)
+            found = self._watch_wrappers(map(Wrapper, callers_of_step()))
+        elif self._outer.suspects_wrapper(optimizer):
+            found = [Wrapper(one) for one in callers_of_step() if wraps(one, [optimizer])]
+            kinds = {one.kind for one in self._wrappers}  # Each watch adds a frame to their calls.
+            self._watch_wrappers(one for one in found if one.kind not in kinds)
+        else:
+            return
+        for wrapper in found:
+            self._outer.note_found(wrapper, optimizer)
+
     def _find_scalers(self) -> list[GradScaler]:
         """Return all of them, because one may be inside another object, or not be state at all."""
         self._scalers.update(instances(GradScaler))
@@ -390,10 +404,7 @@ class StepGate:
         if self._depth and steps_under_way() <= 1:
             self._depth = 0  # The last step raised, and the script went on.
         if self._depth == 0:  # A subclass may call the `step` of its base, which has hooks too.
-            if optimizer in self._not_called:
-                self._not_called.remove(optimizer)
-                for found in self._watch_wrappers(map(Wrapper, callers_of_step())):
-                    self._outer.note_found(found, optimizer)
+            self._find_wrappers(optimizer)
             if not self._outer.has_passed(optimizer):
                 self._enter(optimizer)
             elif self._flag is not None and self._mark.passed():

@@ -107,11 +107,13 @@ def _settings(optimizers: list[Optimizer]) -> Settings:
     return [(group, dict(group)) for one in optimizers for group in one.param_groups]
 
 
-def _resume_decay(before: Settings) -> None:
+def _without_decay(before: Settings) -> Settings:
     """LARC and LARS zero it around the inner step. Other changes may be the script's, and stay."""
-    for group, old in before:
-        if isinstance(decay := group.get("weight_decay"), int | float) and decay == 0:
-            group["weight_decay"] = old.get("weight_decay", decay)
+
+    def is_zero(group: dict[str, Any]) -> bool:
+        return isinstance(decay := group.get("weight_decay", 0), int | float) and decay == 0
+
+    return [(group, old) for group, old in before if is_zero(group) and not is_zero(old)]
 
 
 class _Counts(NamedTuple):
@@ -153,7 +155,8 @@ class OuterSteps:
         self.changed_late: set[Witness] = set()
         """A wrapper has changed these after the inner step, as Lookahead does."""
         self._trainers, self._gated_classes = classes.trainers, classes.gated
-        self._at_start = {id(one): _settings([one]) for one in optimizers}
+        self._unwrapped = {id(one): _settings([one]) for one in optimizers}
+        """The last settings of each optimizer that no wrapper had touched."""
         self._before_any_call: Settings = []
         """The settings before a step that may be a trainer's, or began before it was found."""
         self._call: _Call | None = None
@@ -173,8 +176,13 @@ class OuterSteps:
         @functools.wraps(step)
         def watched(one: Any, *args: Any, **kwargs: Any) -> Any:
             call = functools.partial(step, *(() if on_object else (one,)), *args, **kwargs)
-            if not (is_active and one is wrapper.find()):
+            if not is_active:
                 return call()
+            if one is not wrapper.find():  # A script may make a new one in each epoch.
+                is_outermost = self._keep_settings()
+                result = call()
+                self._drop_settings(is_outermost)
+                return result
             # A closure or a batch means collectives, which must come before the gate.
             given = [x for x in (*args, *kwargs.values()) if x is not None]
             began = self._begin(wrapper, is_plain=not given)
@@ -196,11 +204,17 @@ class OuterSteps:
         """A new wrapper is in the middle of its step, and `inner` is about to make its first."""
         if wrapper.kind in self._gated_classes:
             wrapper.gated_for = inner
-        self._before_any_call = self._before_any_call or self._at_start[id(inner)]
+        self._before_any_call = self._before_any_call or self._unwrapped[id(inner)]
+
+    def suspects_wrapper(self, inner: Optimizer) -> bool:
+        """Return True if an unknown wrapper, as after a warm-up, may have zeroed the decay."""
+        return not self._before_any_call and bool(_without_decay(self._unwrapped[id(inner)]))
 
     def has_passed(self, inner: Optimizer) -> bool:
         """Call this before an inner step. Return True if its wrapper has been through the gate."""
         gated, self._gated = self._gated, None
+        if not self._before_any_call:
+            self._unwrapped[id(inner)] = _settings([inner])
         if gated is None and (call := self._plain_call()) is not None:
             wrapper = call.wrapper
             is_open = wrapper.gated_for is None and not wrapper.doubts
@@ -220,7 +234,8 @@ class OuterSteps:
     def roll_back(self) -> bool:
         """Undo the settings of a wrapper's unfinished step. Return True if it has torn weights."""
         if (call := self._plain_call()) is None:
-            _resume_decay(self._before_any_call)
+            for group, old in _without_decay(self._before_any_call):
+                group["weight_decay"] = old["weight_decay"]
             return False
         for group, old in call.settings:
             group.update(old)
@@ -232,8 +247,22 @@ class OuterSteps:
         return call if call is not None and call.nodes == autograd_nodes() else None
 
     @torch.compiler.disable
+    def _keep_settings(self) -> bool:
+        """Return False if a step further out has kept them."""
+        if self._before_any_call:
+            return False
+        self._unwrapped = {id(one): _settings([one]) for one in self._optimizers}
+        self._before_any_call = [row for rows in self._unwrapped.values() for row in rows]
+        return True
+
+    @torch.compiler.disable
+    def _drop_settings(self, is_outermost: bool) -> None:
+        if is_outermost:
+            self._before_any_call = []
+
+    @torch.compiler.disable
     def _begin(self, wrapper: Wrapper, *, is_plain: bool) -> _Counts:
-        self._before_any_call = self._before_any_call or _settings(self._optimizers)
+        self._keep_settings()
         if is_plain and self._plain_call() is None:  # The outermost wrapper counts.
             if self._call is not None and self._gated is None:  # A trainer steps through this one.
                 self._trainers.add(self._call.wrapper.kind)

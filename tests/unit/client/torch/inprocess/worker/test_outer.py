@@ -442,6 +442,49 @@ def test_a_pause_never_leaves_the_decay_at_zero(one: Guarded, looks_like_a_train
     assert (one.gate.roll_back(), group["weight_decay"]) == (1, 0.5)
 
 
+@pytest.mark.parametrize("is_larc", [False, True])
+@pytest.mark.parametrize("wrapped_steps", [0, 1, 1100])
+@pytest.mark.parametrize("is_renewed", [False, True])
+def test_a_wrapper_that_comes_late_leaves_the_decay_as_the_script_has_set_it(
+    one: Guarded, is_larc: bool, wrapped_steps: int, is_renewed: bool
+) -> None:
+    class Late:
+        def __init__(self) -> None:
+            self.inner = one.optimizers[0]
+
+        def step(self) -> None:
+            decay, group["weight_decay"] = group["weight_decay"], 0
+            self.inner.step()
+            group["weight_decay"] = decay
+
+    one.begin()
+    (group,), late = one.optimizers[0].param_groups, Late()
+    group["weight_decay"] = expected = 0.5
+    one.optimizers[0].step()
+    for number in range(wrapped_steps):
+        late.step()
+        late = Late() if is_renewed else late
+        group["weight_decay"] = expected = 0.25 / (number + 1) if is_larc else 0
+    one.link.begin_step = lambda: "a node arrives"
+    with pytest.raises(WorldEnded):
+        late.step()
+    assert (one.gate.roll_back(), group["weight_decay"]) == (1 + wrapped_steps, expected)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_a_decay_that_the_script_itself_has_ended_stays_zero(
+    one: Guarded, is_wrapped: bool
+) -> None:
+    one.begin()
+    (group,) = one.optimizers[0].param_groups
+    for group["weight_decay"] in (0.5, 0):
+        one.optimizers[0].step()
+    one.link.begin_step = lambda: "a node arrives"
+    with pytest.raises(WorldEnded):
+        (Wrapper(one.optimizers[0], lambda: None) if is_wrapped else one.optimizers[0]).step()
+    assert (one.gate.roll_back(), group["weight_decay"]) == (2, 0)
+
+
 def test_a_wrapper_that_has_once_skipped_a_step_is_gated_again(one: Guarded) -> None:
     wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(0.9))
     wrapper.inner = Mock()
