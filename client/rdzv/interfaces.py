@@ -5,6 +5,7 @@ import functools
 import socket
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 from rdzv_proto import bounds, limits
 from rdzv_proto.messages import Interface
@@ -88,6 +89,40 @@ def dead_link(environ: Mapping[str, str], uses: Iterable[str] = VARIABLES) -> st
             if first and not any(_selected(use, needed, running)):
                 return f"{first[0]} ({variable})"
     return ""
+
+
+def settings_of(backend: str, environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of a backend like `cpu:gloo,cuda:nccl`, with NCCL's first."""
+    return {name: environ.get(name, "") for use, name in VARIABLES.items() if use in backend}
+
+
+class TrainingAddress(NamedTuple):
+    """Both are empty if the address is unknown."""
+
+    host: str = ""
+    fault: str = ""
+
+
+def training_address(settings: Mapping[str, str]) -> TrainingAddress:
+    """Return the address that the first backend of `settings_of` uses.
+
+    Without its variable, that is certain only if there is no other. NCCL also reads files.
+    """
+    uses = [use for use, variable in VARIABLES.items() if variable in settings]
+    if dead := dead_link(settings, uses):
+        return TrainingAddress(fault=f"the interface {dead} has no link or no address")
+    if not (uses and (rows := addresses())):
+        return TrainingAddress()
+    if setting := settings[variable := VARIABLES[uses[0]]]:
+        first = setting.partition(",")[0] if uses[0] == "gloo" else setting
+        if not (rows := list(_selected(uses[0], first, rows))):
+            return TrainingAddress(fault=f"{variable} selects no interface that has an address")
+    else:
+        rows = list(_selected("nccl", "^lo,docker", rows))
+        if len({name for name, _ in rows}) != 1:
+            return TrainingAddress()
+    name, host = rows[0][0], rows[0][1].partition("/")[0]
+    return TrainingAddress(f"{host}%{name}" if host.startswith("fe80:") else host)
 
 
 def _selected(use: str, setting: str, rows: list[tuple[str, str]]) -> Iterator[tuple[str, str]]:

@@ -28,6 +28,29 @@ def test_a_newcomer_that_cannot_connect_fails_alone(cluster: Cluster, role: str)
         assert not job.wrong()
 
 
+@pytest.mark.root
+def test_only_the_node_that_the_training_network_cuts_off_loses_its_workers(
+    cluster: Cluster,
+) -> None:
+    control, training = cluster.net(), cluster.net("10.77.2")
+    hosts = [control.host(number) for number in (1, 2, 3)]
+    for number, host in enumerate(hosts, 1):
+        training.attach(host, number, "train0")
+    server = cluster.server("--insecure-no-auth", host=hosts[1].address, prefix=hosts[1].prefix())
+    job = Job(cluster, "2:3", server=server, conf={"pause_timeout": "5"}, restarts=0)
+    environment = {"GLOO_SOCKET_IFNAME": "train0", "COLLECTIVE_TIMEOUT": "10"}
+    broken, *healthy = [job.add(prefix=one.prefix(), environment=environment) for one in hosts]
+    job.trains([broken, *healthy])
+    training.set_port(hosts[0], "nomaster")  # Its link stays up.
+    broken.logs("new workers start when this node reaches the others", 3 * TIMEOUT_S)
+    job.trains(healthy)
+    assert re.search("network separates node-0 from node-., node-.: ", healthy[0].log)
+    training.set_port(hosts[0], "master br0")
+    job.trains([broken, *healthy])
+    assert [node.starts for node in (broken, *healthy)] == [2, 1, 1]
+    assert not job.wrong()
+
+
 def test_a_newcomer_that_dies_in_the_middle_of_the_weights_fails_alone(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", conf={"last_call_timeout": "0"}, restarts=0)
     healthy = job.add("transfers:large")

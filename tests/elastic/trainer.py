@@ -243,8 +243,10 @@ def main(device: str, width: int, fused: bool, style: str) -> None:
         model = DistributedDataParallel(model, **options)
     if style == "own-handler":
         signal.signal(signal.SIGTERM, lambda *_: world.leave("its own handler ran"))
+    seconds = os.environ.get("COLLECTIVE_TIMEOUT")
+    timeout = datetime.timedelta(seconds=float(seconds)) if seconds else None
     try:
-        for world in elastic(model, *training.rest):
+        for world in elastic(model, *training.rest, timeout=timeout):
             with world:
                 ddp = model if style == "kept-ddp" else DistributedDataParallel(model, **options)
                 _train(world, training, ddp, device)

@@ -80,6 +80,17 @@ class Host:
         _ip(f"-n {self.switch} link set {self.namespace} down")
 
 
+@contextlib.contextmanager
+def inside(host: Host) -> Iterator[None]:
+    """Run this thread on a host. Its sockets stay there."""
+    with open(_CURRENT) as original:
+        try:
+            enter(f"/run/netns/{host.namespace}")
+            yield
+        finally:
+            enter(f"/proc/self/fd/{original.fileno()}")
+
+
 class Net:
     """A switch with hosts, all in namespaces of their own. It needs root and iproute2."""
 
@@ -102,6 +113,10 @@ class Net:
         _ip(f"-n {self._switch} link set {name} master br0 up")
         _ip(f"-n {name} addr add {self._subnet}.{number}/24 dev {device}")
         _ip(f"-n {name} link set {device} up")
+
+    def set_port(self, host: Host, setting: str) -> None:
+        """Change a host's port on the switch, as with `mtu 1000` or `nomaster`."""
+        _ip(f"-n {self._switch} link set {host.namespace} {setting}")
 
     def _add_namespace(self) -> str:
         name = f"rz{os.urandom(5).hex()}"

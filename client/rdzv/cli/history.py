@@ -33,6 +33,8 @@ _FOR_PROGRAMS = re.compile(
 )
 """Ranks, the suffix of a generated node id, and a count that says nothing."""
 
+_CUT_OFF = re.compile("the training network separates (.+?) from ")
+
 _HEADLINES = {
     Reason.STARTED.code: "the first node came",
     Reason.NODE_LOST.code: "{} lost: connection gone",
@@ -76,6 +78,8 @@ def headline(entry: HistoryEntry) -> str:
     if entry.code == Reason.NODES_ADDED.code and (entry.added or entry.node):
         others = " and others" if len(entry.added) > 1 else ""
         return f"{entry.added[0] if entry.added else entry.node}{others} joined"
+    if cut := _CUT_OFF.search(entry.reason):
+        return f"the network cut off {cut[1]}"
     if entry.code == Reason.REGROUPED.code and "a collective of " in entry.reason:
         return f"a collective failed on {entry.node}"
     if entry.event in ("start", "restart") and entry.code in _HEADLINES:

@@ -46,7 +46,6 @@ from rdzv.torch.allocation import find_allocation
 from rdzv.torch.export import WorkerExport
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.agent.joins import BackgroundJoin
-from rdzv.torch.inprocess.agent.network import await_link
 from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.agent.supervisor import Supervisor
 from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, shutdown_timeout_s
@@ -381,8 +380,7 @@ class RdzvHandler(RendezvousHandler):
     def _next_generation(self) -> Generation | None:
         """Wait for a generation, or return None if the workers should warm up first."""
         if self._supervisor is not None:
-            failure, limit_s = self._supervisor.failure, self._client.options.join_timeout_s
-            await_link(self._run, failure, limit_s, lambda: self._join.needs_restart)
+            self._supervisor.network.await_return(lambda: self._join.needs_restart)
         if self._join.needs_restart:
             return self._join.take()
         if self._elastic == "no" or (self._is_ordinary and self._join.stage is None):

@@ -76,3 +76,31 @@ def test_gloo_needs_each_of_its_interfaces_but_nccl_only_one(
 
 def test_the_real_loopback_interface_has_a_link() -> None:
     assert not interfaces.dead_link({"GLOO_SOCKET_IFNAME": "lo"})
+
+
+@pytest.mark.parametrize(
+    ("backend", "environ", "present", "host", "fault"),
+    [
+        ("nccl", {"NCCL_SOCKET_IFNAME": "ib"}, "lo eth1 ib0", "fd00::3", ""),
+        ("gloo", {"GLOO_SOCKET_IFNAME": "eth1,ib0"}, "ib0 eth1", "10.1.0.3", ""),
+        ("cpu:gloo,cuda:nccl", {"NCCL_SOCKET_IFNAME": "ib"}, "eth1 ib0", "fd00::3", ""),
+        ("gloo", {"NCCL_SOCKET_IFNAME": "ib"}, "lo eth1", "10.1.0.3", ""),
+        ("nccl", {}, "lo eth1 ib0", "", ""),
+        ("nccl", {}, "", "", ""),
+        ("nccl", {}, "lo new0", "fe80::1%new0", ""),
+        ("nccl", {"NCCL_SOCKET_IFNAME": "ib"}, "lo eth1", "", "ib0 (NCCL_SOCKET_IFNAME) has no"),
+        ("nccl", {"NCCL_SOCKET_IFNAME": "bond"}, "lo eth1", "", "selects no interface"),
+    ],
+)
+def test_the_training_address_is_that_of_the_backend_and_is_never_guessed(
+    monkeypatch: pytest.MonkeyPatch, backend: str, environ: dict[str, str], present: str,
+    host: str, fault: str,
+) -> None:  # fmt: skip
+    known = PRESENT | {"new0": "fe80::1/64"}
+    monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(known)))
+    monkeypatch.setattr(
+        interfaces, "addresses", lambda *_: [(n, known[n]) for n in present.split()]
+    )
+    found = interfaces.training_address(interfaces.settings_of(backend, environ))
+    assert (found.host, bool(found.fault)) == (host, bool(fault))
+    assert fault in found.fault

@@ -34,12 +34,15 @@ def check_node(local: str, observed: str, timeout_s: float) -> Iterator[Finding]
         names = ", ".join(dict.fromkeys(name for name, _ in interfaces.addresses()))
         fix = f"Choose the interface that reaches the other nodes. This node has {names}."
         text = f"{variable} selects {one.name} ({one.address})"
-        if not one.address:
-            text = f"{variable}={one.name} matches no interface that is up and has an address"
-            yield Finding("interface", "failed", text, fix)
-        elif dead := interfaces.dead_link(os.environ, [use]):
+        if dead := interfaces.dead_link(os.environ, [use]):
             text = f"{dead} has no link or no address"
             yield Finding("interface", "failed", text, "Check its cable and its switch port.")
+        elif not one.address:
+            text = f"{variable}={one.name} matches no interface that is up and has an address"
+            yield Finding("interface", "failed", text, fix)
+        elif one.address.startswith("fe80:"):
+            text = f"{text}, which is only a link-local address"
+            yield Finding("interface", "warning", text, "Check its DHCP lease or its settings.")
         elif one.name in ("lo", "docker0"):
             yield Finding("interface", "warning", f"{text}, which other machines cannot reach", fix)
         else:

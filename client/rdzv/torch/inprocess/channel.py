@@ -123,6 +123,8 @@ class Attachment(msgspec.Struct, frozen=True):
     """Its rank at the start. With `--virtual-local-rank`, LOCAL_RANK is 0 for all workers."""
     local_size: int
     role: str
+    interfaces: dict[str, str] = {}
+    """The `*_SOCKET_IFNAME` variables of its backends, empty if unset. A script may set them."""
 
 
 class Update(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -30,6 +30,11 @@ RETRY_DELAYS_S = {2: 5.0, 4: 8.0, 5: 16.0}
 name server's hiccup would use up all tries at once. A wait at either limit would help nobody.
 """
 
+CUT_OFF_S = 30.0
+"""The job waits this long for a node that the training network has cut off. A port that flaps is
+back by then.
+"""
+
 CHECK_S = 1.0
 """Losing the connection to the server wakes nobody, so waits that depend on it look this often."""
 

@@ -12,17 +12,26 @@ class Retries:
 
     def __init__(self) -> None:
         self._connect_by = math.inf
+        self._has_begun = False
+        """The workers got the last generation's world. One that was skipped has not failed."""
         self.count = 0
         self.is_late = False
         """These workers did not connect to the other ranks of the last world in time."""
 
     def note_generation(self, shapes: list[NodeShape], last_size: int) -> None:
+        has_begun, self._has_begun = self._has_begun, False
         same = last_size == len(shapes) and all(node.survivor for node in shapes)
         if not same or not any(node.broke for node in shapes):
             self.count = 0
             return
         before = 0 if any(node.trained for node in shapes) else self.count
-        self.count = before + (not any(node.busy for node in shapes))
+        self.count = before + (has_begun and not any(node.busy for node in shapes))
+
+    def suspects_network(self, shapes: list[NodeShape]) -> bool:
+        """One failed collective may have any cause. Return True if the next world failed too."""
+        if len(shapes) == 1 or any(node.busy for node in shapes):
+            return False
+        return self.count + any(node.late for node in shapes) > 1
 
     def delay_s(self, shapes: list[NodeShape]) -> float:
         """Return how long to wait after a world that could not connect. A slow one has waited."""
@@ -30,7 +39,7 @@ class Retries:
         return 0.0 if was_slow else RETRY_DELAYS_S.get(self.count, 0.0)
 
     def begin_world(self) -> None:
-        self.is_late, self._connect_by = False, math.inf
+        self.is_late, self._connect_by, self._has_begun = False, math.inf, True
 
     def exceeded(self, now: float, timeout_s: float) -> Limit | None:
         """Return the time to connect if it is over. It counts from the first call in this world,

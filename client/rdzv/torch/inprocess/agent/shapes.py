@@ -79,10 +79,12 @@ def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[
 def newcomers(shapes: list[NodeShape]) -> str:
     """Name the new nodes, unless all are new. They are the first suspects if a world fails."""
     new = [node.new for node in shapes if node.new]
-    if len(new) == len(shapes):
-        return ""
-    more = f" and {len(new) - NAMED_MAX} more" if len(new) > NAMED_MAX else ""
-    return ", ".join(new[:NAMED_MAX]) + more
+    return "" if len(new) == len(shapes) else names_of(new)
+
+
+def names_of(names: list[str]) -> str:
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + more
 
 
 def payloads(meeting: Released, kind: type[T]) -> list[T]:

@@ -20,6 +20,7 @@ from rdzv.torch.inprocess.agent.departure import Departure
 from rdzv.torch.inprocess.agent.endings import ClosedError, DetachedError, FailedError, RestartError
 from rdzv.torch.inprocess.agent.entry import EntryDeadline, Limit
 from rdzv.torch.inprocess.agent.joins import BackgroundJoin
+from rdzv.torch.inprocess.agent.network import Network
 from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.agent.requests import Requests
 from rdzv.torch.inprocess.agent.retries import Retries
@@ -82,7 +83,8 @@ class Supervisor:
         self._departure = Departure(pool)
         self._stopping = Stopping(pool, lambda text: self._log(logging.WARNING, text))
         self._leaving = self._departure.of_workers
-        self.failure = self._rejoins_for = ""
+        self.network = Network(node, pool, self._server, self._wait, self._leaving)
+        self._failure = self._rejoins_for = ""
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.
         Workers that take longer may be waiting for it in a collective.
@@ -165,7 +167,7 @@ class Supervisor:
     def open_failure(self, earlier: str) -> str:
         """Return this node's last failure, unless the job is known to have got past it."""
         if self._pool.first(Did.PROGRESS):
-            return self.failure
+            return self._failure
         return "" if self._outdated else earlier
 
     def is_ordinary(self, earlier: bool) -> bool:
@@ -193,7 +195,7 @@ class Supervisor:
         try:
             self._supervise()
             self._over = True
-            if (self.left or self._restart or self.failure) and not self._signalled:
+            if (self.left or self._restart or self._failure) and not self._signalled:
                 self._pool.await_second_signal()
             self._pool.release(in_touch=self._absence.in_touch)
             if self._completed and self._departure.asked:
@@ -207,6 +209,7 @@ class Supervisor:
             if self._rejoins_for:
                 self._join.send("starting", self._rejoins_for)
         finally:
+            self.network.close()
             self._pool.close()
 
     def _let_workers_finish(self) -> None:
@@ -231,7 +234,7 @@ class Supervisor:
                 self._restart = self._pool.world > 0  # The server takes this world for elastic.
                 self._log(logging.WARNING, f"every change will restart the workers: {detached}")
         except FailedError as failure:
-            self.failure = str(failure)
+            self._failure = str(failure)
             self._step_aside(str(failure))
             # A `finally` block may be saving the only state.
             only_state = self._none_stays or self._entry.is_needed
@@ -413,6 +416,7 @@ class Supervisor:
                 text = f"the workers go on without a restart, after a pause of {paused_s:.2f} s"
             self._log(logging.INFO, text)
             self._up, self._new = generation, False
+            self.network.note_success()
 
     def _complete(self, generation: Generation, waits: list[Completion]) -> None:
         """End the loop on all nodes or on none. A node that finished cannot help the others."""
@@ -479,18 +483,21 @@ class Supervisor:
             shape = shape_of(self._pool, name, survivor=survivor, late=self._retries.is_late)
             meeting = self._server.meet(generation, "ranks", shape)
             self._wait(meeting.is_set)
+            reason = "the nodes did not exchange their ranks"
             if isinstance(meeting.value, msg.Released):
                 shapes = payloads(meeting.value, NodeShape)
                 self._retries.note_generation(shapes, last.world_size if last else 0)
                 self._newcomers = newcomers(shapes)
-                self._pace(generation, shapes)
-                self._enter(generation, shapes, "this node joined" if self._outdated else why)
-                return generation
-            reason = "the nodes did not exchange their ranks"
+                if not (reason := self._pace(generation, shapes)):
+                    self._enter(generation, shapes, "this node joined" if self._outdated else why)
+                    return generation
         raise self._ending()
 
-    def _pace(self, generation: Generation, shapes: list[NodeShape]) -> None:
-        """Give up or wait, if the ranks of the last world did not connect."""
+    def _pace(self, generation: Generation, shapes: list[NodeShape]) -> str:
+        """Give up or wait, if the last worlds have failed. Return a reason to skip this one."""
+        is_due = self._retries.suspects_network(shapes)
+        if is_due and (reason := self.network.check(generation, has_state=not self._new)):
+            return reason
         is_suspect = self._new and self._newcomers
         if is_suspect and self._retries.count and any(node.late for node in shapes):
             self._pool.kill()  # Each further try would hold up the others for as long.
@@ -499,6 +506,7 @@ class Supervisor:
         if delay_s and self._pool.silent(Did.CONNECT, Did.RESTORE):
             self._log(logging.WARNING, f"the ranks could not connect; next try in {delay_s:g} s")
             self._wait(lambda: generation.ended or self._leaving(), delay_s)
+        return ""
 
     def _enter(self, generation: Generation, shapes: list[NodeShape], why: str) -> None:
         pool, retries = self._pool, self._retries.count

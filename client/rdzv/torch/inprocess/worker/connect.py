@@ -39,7 +39,7 @@ def connect(backend: str) -> Link | None:
     obstacle = _obstacle(backend)
     if not obstacle:
         try:
-            return Link(address)
+            return Link(address, backend)
         except OSError as error:
             obstacle = f"this worker cannot reach its torchrun agent ({error})"
     if is_agent_gone():  # It would train on beside the job, and save.

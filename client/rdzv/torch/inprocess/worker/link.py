@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Literal, NoReturn
 
-from rdzv import children, worker
+from rdzv import children, interfaces, worker
 from rdzv.engine import forks
 from rdzv.engine.latch import SIGNAL_LOOK_S
 from rdzv.exits import is_within_handler
@@ -144,8 +144,9 @@ def _connect(address: str) -> tuple[socket.socket, int]:
 class Link:
     """Connects to the agent, or raises OSError."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, backend: str) -> None:
         sock, agent = _connect(address)
+        self._backend = backend
         self._channel = Channel(sock, Order)
         parent = multiprocessing.parent_process()  # A fork server may stand in between.
         self.is_wrapped = agent not in (os.getppid(), parent and parent.pid)
@@ -199,6 +200,7 @@ class Link:
             int(os.environ["RANK"]),
             int(os.environ["LOCAL_WORLD_SIZE"]),
             os.environ["ROLE_NAME"],
+            interfaces.settings_of(self._backend, os.environ),
         )
         self._channel.send(Update(Did.ATTACH, 0, attachment=place))
         self._report_handler()

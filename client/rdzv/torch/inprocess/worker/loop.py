@@ -211,8 +211,6 @@ class _Trainer(Ordinary):
         """The script builds its model in each world, and restores or loads its state there."""
         self._connected_in = math.inf
         """The first world in which this worker has reached the others."""
-        self._unconnected = 0
-        """The worlds in a row in which it has tried that in vain."""
         self._restored_in: Stay | None = None
         self._world: World | None = None
         self._generators, self._splits, self._seeds = StepGenerators(), Splits(), Seeds()
@@ -479,17 +477,10 @@ class _Trainer(Ordinary):
         # A world that ended without a fault is the only sign that a stateless script is not new.
         proven = self._connected_in < link.first_try
         established = self._state.version > BUILT or (self._state.version == BUILT and proven)
-        check_failures(
-            stay.retries,
-            stay.reason,
-            is_new=not established,
-            unconnected=self._unconnected,
-            has_nccl=self._device.type == "cuda",
-        )
+        check_failures(stay.retries, stay.reason, is_new=not established)
         try:
             self._gate.check()
-            self._unconnected += 1
-            self.is_ordinary, self._unconnected = not self._groups.open(stay), 0
+            self.is_ordinary = not self._groups.open(stay)
             self._connected_in = min(self._connected_in, stay.number)
             link.tell(Did.CONNECT)
             world = World(self, stay.reason)

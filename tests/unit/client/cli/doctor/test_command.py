@@ -60,8 +60,18 @@ def test_a_live_run_passes_only_if_it_needs_no_look(failed_worlds: int, result: 
     assert [row["result"] for row in rows if row["check"] == "run"] == [result]
 
 
-def test_an_interface_without_a_link_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+def test_an_interface_that_has_lost_its_lease_gets_a_warning(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "ib0")
+    monkeypatch.setattr(interfaces, "addresses", lambda *_: [("ib0", "fe80::1/64")])
+    *_, found = check_node("127.0.0.1", "", 60)
+    assert (found.result, "only a link-local address" in found.text) == ("warning", True)
+
+
+@pytest.mark.parametrize("selected", ["lo", "without-address"])
+def test_an_interface_without_a_link_fails(monkeypatch: pytest.MonkeyPatch, selected: str) -> None:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", selected)
     monkeypatch.setattr(interfaces, "dead_link", lambda *_: "ib0")
     *_, found = check_node("127.0.0.1", "", 60)
     assert (found.result, found.text) == ("failed", "ib0 has no link or no address")

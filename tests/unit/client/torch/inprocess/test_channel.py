@@ -27,7 +27,7 @@ def as_another_user(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("as_another_user")
 def test_a_worker_takes_no_orders_from_another_user() -> None:
     with closing(Pool()) as pool, pytest.raises(PermissionError, match="another user"):
-        Link(pool.address)
+        Link(pool.address, "gloo")
 
 
 @pytest.mark.usefixtures("as_another_user")

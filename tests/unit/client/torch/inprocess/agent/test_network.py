@@ -1,64 +1,129 @@
-"""A node whose workers have failed for a dead link waits for it."""
+"""Real supervisors whose worlds fail, on a training network that a test breaks."""
 
-from dataclasses import dataclass
+import dataclasses
+from collections.abc import Sequence
 
 import pytest
 
-from rdzv import interfaces
 from rdzv.errors import JoinTimeout
+from rdzv.interfaces import TrainingAddress
 from rdzv.torch.inprocess.agent import network
-from rdzv.torch.inprocess.checks.failures import check_failures
-from rdzv.torch.inprocess.patience import RETRIES_MAX
+from rdzv.torch.inprocess.channel import Did, Do
+from tests.kit.cluster import Cluster
+from tests.kit.wait import TIMEOUT_S, stays, until
+from tests.unit.client.torch.inprocess.agent.hosts import Host, pair
+
+pytestmark = pytest.mark.torch
+
+WORKING, DEAD = TrainingAddress("127.0.0.1"), TrainingAddress(fault="ib0 has no link")
 
 
-@dataclass
-class Outage:
-    ends_at: float = 1000.0
-    now: float = 0.0
-
-    def monotonic(self) -> float:
-        return self.now
-
-    def sleep(self, seconds: float) -> None:
-        self.now += seconds
-
-    def dead_link(self, *_: object) -> str:
-        return "ib0 (NCCL_SOCKET_IFNAME)" if self.now < self.ends_at else ""
+@pytest.fixture(autouse=True)
+def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(network, "CHECK_S", 0.02)
+    monkeypatch.setattr(network, "CUT_OFF_S", 10 * TIMEOUT_S)
 
 
-@pytest.fixture
-def outage(monkeypatch: pytest.MonkeyPatch) -> Outage:
-    outage = Outage()
-    monkeypatch.setattr(network, "time", outage)
-    monkeypatch.setattr(interfaces, "dead_link", outage.dead_link)
-    return outage
+def plug(host: Host, address: TrainingAddress) -> None:
+    vars(host.supervisor.network)["_address"] = lambda: address
 
 
-@pytest.fixture
-def failure(outage: Outage) -> str:
-    with pytest.raises(RuntimeError) as raised:
-        check_failures(RETRIES_MAX, "it timed out", is_new=False)
-    return f"local worker 0 failed: {raised.value}"
+def fail(hosts: Sequence[Host]) -> None:
+    hosts[0].say(Did.BREAK, "it timed out")
+    for host in hosts:
+        host.shuts()
 
 
-def test_new_workers_start_when_the_link_is_back(outage: Outage, failure: str) -> None:
-    outage.ends_at = 90
-    network.await_link("job", failure, 600, lambda: False)
-    assert outage.now == 90
+def fail_twice(hosts: Sequence[Host]) -> None:
+    fail(hosts)
+    for host in hosts:
+        host.enters()
+    fail(hosts)
 
 
-def test_a_link_that_stays_dead_ends_the_node(outage: Outage, failure: str) -> None:
-    with pytest.raises(JoinTimeout, match=r"ib0 .* has had no link for 600 s"):
-        network.await_link("job", failure, 600, lambda: False)
-    assert outage.now == 600
+def cut_off(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> tuple[Host, Host]:
+    """Return the node that has given up, and the other one."""
+    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    hosts = broken, healthy = pair(cluster)
+    plug(broken, DEAD)
+    fail_twice(hosts)
+    broken.gets(Do.RELEASE)
+    return broken, healthy
 
 
-def test_the_wait_ends_with_the_job(outage: Outage, failure: str) -> None:
-    network.await_link("job", failure, 600, lambda: outage.now >= 20)
-    assert outage.now == 20
+def test_only_the_node_that_is_cut_off_restarts_and_the_history_says_why(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken, healthy = cut_off(cluster, monkeypatch)
+    order = healthy.enters()
+    assert (order.environment["WORLD_SIZE"], order.outdated, order.retries) == ("1", False, 0)
+    assert (broken.restarts, healthy.restarts) == (True, False)
+    assert "the network cut off a" in cluster.servers[0].rdzv("history", "job").stdout
 
 
-@pytest.mark.parametrize("other", ["", "local worker 0 failed: ValueError: the loss is NaN"])
-def test_a_link_that_the_job_may_not_need_delays_nothing(outage: Outage, other: str) -> None:
-    network.await_link("job", other, 600, lambda: False)
-    assert outage.now == 0
+def test_a_network_that_returns_in_time_costs_no_restart_and_no_try(cluster: Cluster) -> None:
+    hosts = a, b = pair(cluster)
+    plug(b, DEAD)
+    fail_twice(hosts)
+    until(lambda: "separates b from a" in cluster.servers[0].log, TIMEOUT_S, "the server knows")
+    stays(lambda: not (a.has_order or b.has_order), 0.3, "no world is tried in vain")
+    plug(b, WORKING)
+    orders = [host.enters() for host in hosts]
+    assert [(one.environment["WORLD_SIZE"], one.retries) for one in orders] == [("2", 2)] * 2
+
+
+def test_one_failure_tests_nothing(cluster: Cluster) -> None:
+    hosts = pair(cluster)
+    plug(hosts[1], DEAD)
+    fail(hosts)
+    assert [host.enters().retries for host in hosts] == [1, 1]
+
+
+def test_a_node_may_leave_while_the_job_waits_for_the_network(cluster: Cluster) -> None:
+    hosts = a, b = pair(cluster)
+    plug(b, DEAD)
+    fail_twice(hosts)
+    until(lambda: "separates b from a" in cluster.servers[0].log, TIMEOUT_S, "the server knows")
+    b.supervisor.leave("it got SIGTERM")
+    b.gets(Do.RELEASE)
+    assert a.enters().environment["WORLD_SIZE"] == "1"
+
+
+def test_a_node_that_does_not_know_its_address_is_not_blamed(cluster: Cluster) -> None:
+    hosts = pair(cluster)
+    plug(hosts[1], TrainingAddress())
+    fail_twice(hosts)
+    assert [host.enters().retries for host in hosts] == [2, 2]
+
+
+def test_new_workers_start_only_when_the_node_is_back(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken, _ = cut_off(cluster, monkeypatch)
+    looks: list[None] = []
+
+    def is_refused() -> bool:
+        looks.append(None)
+        if len(looks) == 3:
+            plug(broken, WORKING)
+        return False
+
+    broken.supervisor.network.await_return(is_refused)
+    assert len(looks) == 3
+
+
+def test_the_wait_of_a_node_without_a_link_ends_with_the_job_or_with_its_time(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken, _ = cut_off(cluster, monkeypatch)
+    broken.supervisor.network.await_return(lambda: True)
+    client = broken.node.client
+    client.options = dataclasses.replace(client.options, join_timeout_s=0.1)
+    with pytest.raises(JoinTimeout, match=r"ib0 has no link, and it has waited 0\.1 s"):
+        broken.supervisor.network.await_return(lambda: False)
+
+
+def test_a_link_that_the_job_may_not_need_delays_nothing(cluster: Cluster) -> None:
+    host, _ = pair(cluster)
+    plug(host, DEAD)
+    host.supervisor.network.await_return(lambda: pytest.fail("it waits"))

@@ -6,7 +6,7 @@ from rdzv.torch.inprocess.channel import Did, Do
 from rdzv_server.core.rules.quorum import SAVING
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, until
-from tests.unit.client.torch.inprocess.agent.test_supervisor import Host, pair
+from tests.unit.client.torch.inprocess.agent.hosts import Host, pair
 
 pytestmark = pytest.mark.torch
 

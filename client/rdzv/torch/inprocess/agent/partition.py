@@ -1,0 +1,94 @@
+"""Decides from a test of the training network which nodes are cut off. It does no I/O."""
+
+from typing import NamedTuple
+
+from rdzv.torch.inprocess.agent.shapes import names_of
+from rdzv_proto import bounds
+
+
+class PingTarget(NamedTuple):
+    """What a node tells the others before the test."""
+
+    name: str
+    has_state: bool
+    host: str = ""
+    """Its address on the training network. Nobody tests a node that does not know it."""
+    port: int = 0
+    fault: str = ""
+    """What it knows to be wrong with its own interface."""
+
+
+class Result(NamedTuple):
+    """What a node tells the others after the test."""
+
+    errors: dict[int, str]
+    """Why it did not reach some of its peers, by their group rank."""
+    waited_s: float = 0.0
+    """The time since a test has first found a node with the state cut off."""
+
+
+bounds.decoder(PingTarget)
+bounds.decoder(Result)
+
+
+class Partition(NamedTuple):
+    """The group ranks of the nodes that can go on together, and of the rest."""
+
+    kept: list[int]
+    cut_off: list[int]
+    text: str
+
+
+def peers_of(rank: int, size: int) -> list[int]:
+    """Return the ranks at the distances 1, 2, 4, … on a ring. So each pair is tested both ways, and
+    a few tests link all healthy nodes, however the broken ones lie between them.
+    """
+    distances = [1 << power for power in range((size // 2).bit_length())]
+    return sorted({(rank + sign * one) % size for one in distances for sign in (1, -1)})
+
+
+def find_partition(targets: list[PingTarget], results: list[Result]) -> Partition | None:
+    """Keep the largest group that has the state. Of equal ones, keep that with the lowest rank."""
+
+    def worth(group: list[int]) -> tuple[bool, int, bool]:
+        has_state = any(targets[rank].has_state for rank in group)
+        return has_state, len(group), not targets[group[0]].fault
+
+    kept = max(_groups(targets, results), key=worth)
+    if not (cut_off := sorted(set(range(len(targets))) - set(kept))):
+        return None
+    sides = [names_of([targets[rank].name for rank in side]) for side in (cut_off, kept)]
+    text = "the training network separates {} from {}".format(*sides)
+    return Partition(kept, cut_off, f"{text}: {_evidence(targets, results, {*kept})}")
+
+
+def _groups(targets: list[PingTarget], results: list[Result]) -> list[list[int]]:
+    """Return the groups of nodes that are linked, directly or through others."""
+
+    def are_linked(one: int, other: int) -> bool:
+        has_fault = targets[one].fault or targets[other].fault
+        return not (has_fault or other in results[one].errors or one in results[other].errors)
+
+    groups, seen = [], set[int]()
+    for first in range(len(targets)):
+        if first in seen:
+            continue
+        group = [first]
+        seen.add(first)
+        for rank in group:  # It grows meanwhile.
+            new = [one for one in peers_of(rank, len(targets)) if one not in seen]
+            group += (linked := [one for one in new if are_linked(rank, one)])
+            seen.update(linked)
+        groups.append(sorted(group))
+    return groups
+
+
+def _evidence(targets: list[PingTarget], results: list[Result], kept: set[int]) -> str:
+    if broken := next((one for one in targets if one.fault), None):
+        return f"on {broken.name}, {broken.fault}"
+    return next(
+        f"{targets[rank].name} did not reach {targets[peer].host} ({error})"
+        for rank, result in enumerate(results)
+        for peer, error in result.errors.items()
+        if (rank in kept) != (peer in kept)
+    )

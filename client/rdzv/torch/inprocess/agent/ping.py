@@ -1,0 +1,85 @@
+"""Tests the way to another node with a TCP connection. The other kernel answers on its own."""
+
+import contextlib
+import fcntl
+import socket
+import termios
+from typing import Any
+
+from rdzv.engine import transport
+
+PING_BYTES_MAX = 10_000
+"""This fills a jumbo frame, and fits into the buffer of a connection that nobody has accepted."""
+
+PING_S = 3.0
+"""It allows for one lost SYN, which the kernel resends after 1 s."""
+
+REFUSED = "connection refused"
+
+
+def _address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
+    family, *_, address = socket.getaddrinfo(host, port, flags=socket.AI_NUMERICHOST)[0]
+    return family, address
+
+
+def listen(host: str) -> socket.socket:
+    """Open a free port for pings. Nothing is ever read from it."""
+    family, address = _address(host, 0)
+    return socket.create_server(address, family=family)
+
+
+class TcpPing:
+    """One attempt, which never blocks. Call `is_over` until it is true or the time is up."""
+
+    def __init__(self, host: str, port: int) -> None:
+        self.error = "timed out"
+        """It is empty after a success."""
+        self._sock: socket.socket | None = None
+        self._has_sent = False
+        try:
+            family, address = _address(host, port)
+            self._sock = socket.socket(family)
+            self._sock.setblocking(False)
+            with contextlib.suppress(BlockingIOError):
+                self._sock.connect(address)
+        except OSError as error:
+            self._fail(error)
+
+    def is_over(self) -> bool:
+        if self._sock is not None:
+            try:
+                self._advance(self._sock)
+            except BlockingIOError:
+                pass
+            except OSError as error:
+                self._fail(error)
+        return self._sock is None
+
+    def close(self) -> None:
+        if self._sock is not None:
+            self._sock.close()
+            self._sock = None
+
+    def _advance(self, sock: socket.socket) -> None:
+        """Send one full packet. A virtual switch passes a batch of them, whatever its MTU."""
+        if not self._has_sent:
+            sock.send(b"", socket.MSG_NOSIGNAL)  # This raises until it is connected.
+            size = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+            sock.send(bytes(min(size, PING_BYTES_MAX)), socket.MSG_NOSIGNAL)
+            self._has_sent = True
+        if _has_unacknowledged_bytes(sock):
+            self.error = "it connects, but large packets get lost; compare the MTUs"
+        else:
+            self.error = ""
+            self.close()
+
+    def _fail(self, error: OSError) -> None:
+        is_refused = isinstance(error, ConnectionRefusedError)
+        self.error = REFUSED if is_refused else transport.reason(error)
+        self.close()
+
+
+def _has_unacknowledged_bytes(sock: socket.socket) -> bool:
+    with contextlib.suppress(OSError):  # A sandbox may not tell.
+        return any(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)))
+    return False

@@ -1,0 +1,84 @@
+"""Which nodes a test of the training network leaves out."""
+
+from collections.abc import Callable, Collection
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rdzv.torch.inprocess.agent.partition import (
+    Partition,
+    PingTarget,
+    Result,
+    find_partition,
+    peers_of,
+)
+
+pytestmark = pytest.mark.torch
+
+
+def judge(
+    size: int,
+    fails: Callable[[int, int], bool],
+    *,
+    new: Collection[int] = (),
+    dead: Collection[int] = (),
+) -> Partition | None:
+    targets = [
+        PingTarget(f"n{rank}", rank not in new, f"10.0.0.{rank}", 1, "no link" * (rank in dead))
+        for rank in range(size)
+    ]
+    results = [
+        Result({peer: "timed out" for peer in peers_of(rank, size) if fails(rank, peer)})
+        for rank in range(size)
+    ]
+    return find_partition(targets, results)
+
+
+def cut_off(partition: Partition | None) -> list[int]:
+    return [] if partition is None else partition.cut_off
+
+
+@given(st.integers(2, 4096), st.data())
+def test_each_pair_is_tested_both_ways_and_each_node_has_few_peers(
+    size: int, data: st.DataObject
+) -> None:
+    rank = data.draw(st.integers(0, size - 1))
+    peers = peers_of(rank, size)
+    assert rank not in peers
+    assert (rank + 1) % size in peers
+    assert all(rank in peers_of(peer, size) for peer in peers)
+    assert len(peers) <= 24
+
+
+@given(st.integers(8, 100), st.data())
+def test_a_few_broken_nodes_are_left_out_and_no_others(size: int, data: st.DataObject) -> None:
+    broken = data.draw(st.sets(st.integers(0, size - 1), max_size=3))
+    assert cut_off(judge(size, lambda *pair: not broken.isdisjoint(pair))) == sorted(broken)
+
+
+@pytest.mark.parametrize("rack", [range(16), range(40, 56), range(0, 64, 4), range(1, 64, 3)])
+def test_a_rack_without_its_uplink_is_left_out(rack: range) -> None:
+    assert cut_off(judge(64, lambda one, other: (one in rack) != (other in rack))) == [*rack]
+
+
+def test_a_node_that_only_accepts_no_connections_is_left_out_and_named() -> None:
+    assert judge(3, lambda _, peer: peer == 0) == (
+        [1, 2],
+        [0],
+        "the training network separates n0 from n1, n2: n1 did not reach 10.0.0.0 (timed out)",
+    )
+
+
+def test_one_broken_pair_blames_neither() -> None:
+    assert judge(3, lambda *pair: {*pair} == {0, 1}) is None
+
+
+def test_of_two_nodes_the_first_stays_unless_it_knows_of_a_fault() -> None:
+    assert cut_off(judge(2, lambda *_: True)) == [1]
+    text = "the training network separates n0 from n1: on n0, no link"
+    assert judge(2, lambda *_: False, dead={0}) == ([1], [0], text)
+
+
+def test_the_only_node_with_the_state_stays_however_broken_it_is() -> None:
+    assert cut_off(judge(3, lambda *pair: 2 in pair, new={0, 1}, dead={2})) == [0, 1]

@@ -1,0 +1,44 @@
+"""What a ping tells about the way to another node."""
+
+from contextlib import closing
+
+import pytest
+
+from rdzv.torch.inprocess.agent.ping import REFUSED, TcpPing, listen
+from tests.kit import netns
+from tests.kit.cluster import Cluster
+from tests.kit.wait import TIMEOUT_S, stays, until
+
+pytestmark = pytest.mark.torch
+
+
+def error_of(host: str, port: int) -> str:
+    with closing(TcpPing(host, port)) as ping:
+        until(ping.is_over, TIMEOUT_S, "the ping ends")
+        return ping.error
+
+
+def test_a_port_answers_although_nobody_accepts_and_refuses_once_it_is_closed() -> None:
+    with listen("127.0.0.1") as listener:
+        address = listener.getsockname()
+        assert error_of(*address) == ""
+    assert error_of(*address) == REFUSED
+
+
+def test_a_name_is_never_looked_up() -> None:
+    assert "name lookup failed" in error_of("localhost", 1)
+
+
+@pytest.mark.root
+def test_a_switch_port_with_a_small_mtu_is_noticed(cluster: Cluster) -> None:
+    net = cluster.net()
+    near, far = net.host(1), net.host(2)
+    net.set_port(far, "mtu 1000")
+    with netns.inside(far):
+        listener = cluster.enter_context(listen(far.address))
+    with netns.inside(near), closing(TcpPing(*listener.getsockname())) as ping:
+        until(lambda: ping.is_over() or "MTU" in ping.error, TIMEOUT_S, "it connects")
+        stays(lambda: not ping.is_over(), 0.3, "the packet is lost")
+    net.set_port(far, "mtu 1500")
+    with netns.inside(near):
+        assert error_of(*listener.getsockname()) == ""
