@@ -389,7 +389,7 @@ def _set_announced(tables: Tables, run: Run, count: int) -> None:
         ready = [m for m in run.joins.values() if m.ready]
         for member in ready[:count]:  # Agents restart for it, even if it never gets a rank.
             if not (generation.elastic and member.warm):
-                member.admitted_at = tables.t
+                member.admitted_at, member.read_only_s = tables.t, tables.read_only_s
         new = [words.node(m) for m in ready]
         wants = "wants" if len(new) == 1 else "want"
         run.reason = f"{words.names(new)} {wants} to join: the participants are asked to rejoin"

@@ -36,6 +36,9 @@ from rdzv_server.core.state.runs import Generation, Participant, Run, Seat, keys
 from rdzv_server.core.state.sessions import Member, Session
 from rdzv_server.core.state.tables import Tables, hash_of
 
+GIVING_UP_S = 1.0
+"""A node that has given up on a failing storage may say so this long after the failure."""
+
 SCALE_UP_MEMORY_S = 600.0
 """Scale-ups within this time lengthen the delay before the next one."""
 
@@ -123,7 +126,7 @@ def _note_newcomers(tables: Tables, run: Run, members: Sequence[Member], *, elas
         member.connecting = pauses and (member.connecting or member.seat is None)
         member.on_trial = pauses and (member.on_trial or member.seat is None)
         if member.seat is None and not elastic:
-            member.admitted_at = tables.t
+            member.admitted_at, member.read_only_s = tables.t, tables.read_only_s
 
 
 def _seat(tables: Tables, run: Run, generation: Generation, members: Sequence[Member]) -> None:
@@ -380,7 +383,9 @@ def note_flap(tables: Tables, run: Run, member: Member) -> None:
         return
     admitted_at = member.admitted_at
     if tables.read_only or admitted_at <= tables.writable_at:
-        return  # This node may have given up because the storage held its replies back.
+        failed_s = tables.read_only_s - member.read_only_s
+        if now - admitted_at - failed_s <= max(failed_s, GIVING_UP_S):
+            return  # The storage has held its replies back for most of its stay.
     for other in run.members.values():  # One admission restarted the job once, so it counts once.
         if other.admitted_at == admitted_at:
             other.admitted_at = None

@@ -262,6 +262,8 @@ class Member:
     """Its join reached its own timeout, or its job failed. It counts again when it rejoins."""
     admitted_at: float | None = None
     """The time at which it was announced or admitted as a newcomer. None in the first world."""
+    read_only_s: float = 0.0
+    """For how long the storage had failed by then."""
     connecting: bool = False
     """An elastic job has paused for it, and its workers do not have the state yet."""
     on_trial: bool = False

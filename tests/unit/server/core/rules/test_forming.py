@@ -746,3 +746,22 @@ def test_s28_a_series_of_storage_hangs_starts_no_hold(lab: Lab, hangs_again: boo
         impatient.leave("drained")
         steady.join()
     assert not lab.run().flaps.holds(lab.now)
+
+
+@pytest.mark.parametrize(("hang_s", "is_held"), [(1.0, True), (1.5, False)])
+def test_s28_short_storage_hangs_excuse_no_crash_loop(
+    lab: Lab, hang_s: float, is_held: bool
+) -> None:
+    """A neighbour can cause those with large commits."""
+    rules = policy(1, 2, last_call_s=0)
+    (steady,) = lab.world("a", rules=rules)
+    for number in range(3):
+        crashing = lab.node(f"b{number}", rules=rules).join()
+        steady.join()
+        lab.advance(1.25)
+        lab.handle(StorageTrouble("a commit hangs"))
+        lab.advance(hang_s)
+        lab.handle(StorageTrouble(""))
+        crashing.leave("drained")
+        steady.join()
+    assert (lab.run().number, lab.run().flaps.holds(lab.now)) == (7, is_held)
