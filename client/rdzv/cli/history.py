@@ -79,7 +79,7 @@ def headline(entry: HistoryEntry) -> str:
         others = " and others" if len(entry.added) > 1 else ""
         return f"{entry.added[0] if entry.added else entry.node}{others} joined"
     if cut := _CUT_OFF.search(entry.reason):
-        return f"the network cut off {cut[1]}"
+        return f"the network cut off {plain(cut[1])}"
     if entry.code == Reason.REGROUPED.code and "a collective of " in entry.reason:
         return f"a collective failed on {entry.node}"
     if entry.event in ("start", "restart") and entry.code in _HEADLINES:

@@ -60,7 +60,8 @@ _WORDS: tuple[tuple[str, Cause], ...] = (
 
 _ADVICE: dict[Cause, str] = {
     "full": "make room and try again; a running server does that by itself",
-    "io": "check the disk quota, and the kernel log for disk errors; a running server retries",
+    "io": "check the disk quota, and the kernel log for disk errors; a running server retries. "
+    "If a sector is bad, run `rdzv-server --repair`",
     "corrupt": REPAIR,
     "busy": "stop the other program that has the file open (`fuser` names it)",
     "access": "the server's user must own the files and be able to write to their directory",
