@@ -19,6 +19,7 @@ from rdzv.torch.inprocess.checks.laps import leaves
 from rdzv.torch.inprocess.patches.wrapping import AROUND_LOAD, watching
 from rdzv.torch.inprocess.state.packing import pack
 from rdzv.torch.inprocess.state.parts import Parts, instances, storages
+from rdzv.torch.inprocess.state.state_dicts import unwrap
 
 log = logging.getLogger("rdzv")
 
@@ -71,9 +72,7 @@ def _number_of(one: Any, parts: Parts) -> str:
     """Name a number in the state dict of an object, if the training depends on that object."""
     if issubclass(type(one), LRScheduler):
         optimizer = getattr(one, "optimizer", None)
-        return (
-            "last_epoch" if getattr(optimizer, "optimizer", optimizer) in parts.optimizers else ""
-        )
+        return "last_epoch" if unwrap(optimizer) in parts.optimizers else ""
     return "_growth_interval" if issubclass(type(one), GradScaler) and one.is_enabled() else ""
 
 

@@ -42,6 +42,7 @@ from rdzv.torch.inprocess.state.state_dicts import (
     pairs,
     read_state,
     state_of,
+    unwrap,
 )
 
 HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpeedEngine"}
@@ -116,10 +117,10 @@ class Parts:
             if isinstance(one, torch.nn.Module):
                 self.modules.append(one)
             elif isinstance(one, torch.optim.Optimizer):
-                self.optimizers.append(getattr(one, "optimizer", one))
+                self.optimizers.append(unwrap(one))
                 inherits = type(one).state_dict is torch.optim.Optimizer.state_dict
                 only_wraps = inherits or type(one).__name__ == PASSES_ON
-                if hasattr(one, "optimizer") and not only_wraps:
+                if unwrap(one) is not one and not only_wraps:
                     self._outer.append(one)
             elif isinstance(one, MutableMapping) and not hasattr(type(one), "load_state_dict"):
                 dicts.append(one)  # It may answer to any attribute.
@@ -200,7 +201,7 @@ class Parts:
     @property
     def wraps_step(self) -> bool:
         """A wrapper with state of its own may change the weights at any time after a step."""
-        both = ((one.state_dict(), one.optimizer.state_dict()) for one in self._outer)
+        both = ((one.state_dict(), unwrap(one).state_dict()) for one in self._outer)
         return any(list(outer) != list(inner) for outer, inner in both)
 
     def steps_taken(self) -> float:

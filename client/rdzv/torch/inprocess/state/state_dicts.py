@@ -69,6 +69,20 @@ def keeping_groups() -> Iterator[None]:
         kind.__setstate__ = replace
 
 
+def unwrap(optimizer: Any) -> Any:
+    """Return the optimizer that makes the steps of this one.
+
+    A wrapper may inherit from torch's class only to please the schedulers. Its own step then has no
+    hooks, because it never calls the constructor.
+    """
+    if hasattr(optimizer, "optimizer"):
+        return optimizer.optimizer
+    if not isinstance(optimizer, torch.optim.Optimizer) or hasattr(type(optimizer).step, "hooked"):
+        return optimizer
+    held = {one for one in vars(optimizer).values() if isinstance(one, torch.optim.Optimizer)}
+    return unwrap(held.pop()) if len(held) == 1 else optimizer
+
+
 def load_optimizer(optimizer: torch.optim.Optimizer, sent: Any) -> None:
     """torch loads all state in its parameter's type, which would round a master copy to bf16."""
     with getattr(torch.optim, "preserve_state_dtype_on_load", contextlib.nullcontext)():

@@ -204,11 +204,13 @@ class OuterSteps:
         """A new wrapper is in the middle of its step, and `inner` is about to make its first."""
         if wrapper.kind in self._gated_classes:
             wrapper.gated_for = inner
-        self._before_any_call = self._before_any_call or self._unwrapped[id(inner)]
+        self._before_any_call = self._before_any_call or self._unwrapped.get(id(inner), [])
 
     def suspects_wrapper(self, inner: Optimizer) -> bool:
         """Return True if an unknown wrapper, as after a warm-up, may have zeroed the decay."""
-        return not self._before_any_call and bool(_without_decay(self._unwrapped[id(inner)]))
+        return not self._before_any_call and bool(
+            _without_decay(self._unwrapped.get(id(inner), []))
+        )
 
     def has_passed(self, inner: Optimizer) -> bool:
         """Call this before an inner step. Return True if its wrapper has been through the gate."""

@@ -485,6 +485,32 @@ def test_a_decay_that_the_script_itself_has_ended_stays_zero(
     assert (one.gate.roll_back(), group["weight_decay"]) == (2, 0)
 
 
+@pytest.mark.parametrize("with_inner", [False, True])
+def test_a_wrapper_that_only_inherits_from_torchs_class_is_no_optimizer_of_its_own(
+    one: Guarded, with_inner: bool
+) -> None:
+    class Lars(torch.optim.Optimizer):
+        def __init__(self) -> None:
+            self.base = one.optimizers[0]
+
+        def __getattr__(self, name: str) -> object:
+            return getattr(self.base, name)
+
+        def step(self) -> None:
+            decay, group["weight_decay"] = group["weight_decay"], 0
+            self.base.step()
+            group["weight_decay"] = decay
+
+    (group,), lars = one.optimizers[0].param_groups, Lars()
+    group["weight_decay"] = 0.5
+    one.gate.guard(Parts((one.model, lars, *[lars.base] * with_inner)))
+    lars.step()
+    one.link.begin_step = lambda: "a node arrives"
+    with pytest.raises(WorldEnded):
+        lars.step()
+    assert (one.gate.roll_back(), group["weight_decay"]) == (1, 0.5)
+
+
 def test_a_wrapper_that_has_once_skipped_a_step_is_gated_again(one: Guarded) -> None:
     wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(0.9))
     wrapper.inner = Mock()
