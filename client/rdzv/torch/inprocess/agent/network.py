@@ -127,9 +127,7 @@ class Network:
         return True
 
     def _patience_s(self, partition: Partition) -> float:
-        """If most nodes are cut off, the fault is not theirs, and the rest make a poor job."""
-        is_minority = len(partition.cut_off) <= len(partition.kept)
-        return CUT_OFF_S if is_minority else self._node.client.options.join_timeout_s
+        return self._node.client.options.join_timeout_s if partition.is_widespread else CUT_OFF_S
 
     def _test(
         self, generation: Generation, has_state: bool

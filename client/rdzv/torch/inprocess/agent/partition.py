@@ -37,6 +37,8 @@ class Partition(NamedTuple):
     kept: list[int]
     cut_off: list[int]
     text: str
+    is_widespread: bool
+    """Most nodes are cut off, or all know of a fault. Then it is not theirs, and may soon end."""
 
 
 def peers_of(rank: int, size: int) -> list[int]:
@@ -59,7 +61,10 @@ def find_partition(targets: list[PingTarget], results: list[Result]) -> Partitio
         return None
     sides = [names_of([targets[rank].name for rank in side]) for side in (cut_off, kept)]
     text = "the training network separates {} from {}".format(*sides)
-    return Partition(kept, cut_off, f"{text}: {_evidence(targets, results, {*kept})}")
+    is_widespread = len(cut_off) > len(kept) or all(one.fault for one in targets)
+    return Partition(
+        kept, cut_off, f"{text}: {_evidence(targets, results, {*kept})}", is_widespread
+    )
 
 
 def _groups(targets: list[PingTarget], results: list[Result]) -> list[list[int]]:

@@ -67,6 +67,7 @@ def test_a_node_that_only_accepts_no_connections_is_left_out_and_named() -> None
         [1, 2],
         [0],
         "the training network separates n0 from n1, n2: n1 did not reach 10.0.0.0 (timed out)",
+        False,
     )
 
 
@@ -77,8 +78,15 @@ def test_one_broken_pair_blames_neither() -> None:
 def test_of_two_nodes_the_first_stays_unless_it_knows_of_a_fault() -> None:
     assert cut_off(judge(2, lambda *_: True)) == [1]
     text = "the training network separates n0 from n1: on n0, no link"
-    assert judge(2, lambda *_: False, dead={0}) == ([1], [0], text)
+    assert judge(2, lambda *_: False, dead={0}) == ([1], [0], text, False)
 
 
 def test_the_only_node_with_the_state_stays_however_broken_it_is() -> None:
     assert cut_off(judge(3, lambda *pair: 2 in pair, new={0, 1}, dead={2})) == [0, 1]
+
+
+@pytest.mark.parametrize(("size", "dead"), [(2, {0, 1}), (3, set())])
+def test_a_switch_that_reboots_is_no_fault_of_single_nodes(size: int, dead: set[int]) -> None:
+    partition = judge(size, lambda *_: True, dead=dead)
+    assert partition is not None
+    assert partition.is_widespread
