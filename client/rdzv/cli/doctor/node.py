@@ -36,7 +36,8 @@ def check_node(local: str, observed: str, timeout_s: float) -> Iterator[Finding]
         text = f"{variable} selects {one.name} ({one.address})"
         if dead := interfaces.dead_link(os.environ, [use]):
             text = f"{dead} has no link or no address"
-            yield Finding("interface", "failed", text, "Check its cable and its switch port.")
+            fix = f"Check its cable and its switch port, or choose another. This node has {names}."
+            yield Finding("interface", "failed", text, fix)
         elif not one.address:
             text = f"{variable}={one.name} matches no interface that is up and has an address"
             yield Finding("interface", "failed", text, fix)
