@@ -15,7 +15,7 @@ from typing import TypeVar
 from rdzv import interfaces
 from rdzv.blocking import Generation
 from rdzv.errors import JoinTimeout
-from rdzv.torch.inprocess.agent.endings import RestartError
+from rdzv.torch.inprocess.agent.endings import FailedError, RestartError
 from rdzv.torch.inprocess.agent.partition import (
     Partition,
     PingTarget,
@@ -23,10 +23,11 @@ from rdzv.torch.inprocess.agent.partition import (
     find_partition,
     peers_of,
 )
-from rdzv.torch.inprocess.agent.ping import PING_S, REFUSED, TcpPing, listen
+from rdzv.torch.inprocess.agent.ping import PING_S, REFUSED, TOO_LARGE, TcpPing, listen
 from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.agent.requests import Requests
 from rdzv.torch.inprocess.agent.shapes import payloads
+from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S
 from rdzv.torch.node import Node
 from rdzv_proto.messages import Released
@@ -38,6 +39,9 @@ Wait = Callable[[Callable[[], object], float], object]
 
 LOOK_S = 0.02
 """Nothing signals that a ping's bytes were acknowledged, so look this often."""
+
+REPORT_S = 60.0
+"""A long wait makes a new generation this often, so that a restarted server learns of it too."""
 
 WATCHED_MAX = 8
 """A node that was cut off waits for any of this many others. Some may leave the job meanwhile."""
@@ -58,37 +62,39 @@ class Network:
         self._wait, self._is_leaving = wait, is_leaving
         self._listener: socket.socket | None = None
         """It stays open after a test that found nodes cut off. They ping it until they are back."""
-        self._found_at = math.inf
+        self._found_at, self._began_widespread = math.inf, False
         self._unreached: list[PingTarget] = []
         """The nodes that this one is cut off from."""
 
     def note_success(self) -> None:
-        self._found_at, self._unreached = math.inf, []
+        self._found_at, self._began_widespread, self._unreached = math.inf, False, []
 
     def close(self) -> None:
         if self._listener is not None:
             self._listener.close()
 
     def check(self, generation: Generation, *, has_state: bool) -> str:
-        """Wait while a node with the state is cut off. Raise if this one must give up for that.
+        """Wait while the job needs a node that is cut off. Raise if this one must give up for that.
 
         Return a reason to join again, or nothing if the workers should try this world.
         """
+        rejoin_at = time.monotonic() + REPORT_S
         while (tested := self._test(generation, has_state)) is not None:
             targets, results = tested
             if (partition := find_partition(targets, results)) is None:
                 self.note_success()
                 self.close()
                 return ""
-            if not self._note(generation.rank, partition, targets):
-                return ""  # Newcomers give up on their own, and sooner.
-            waited_s = max(one.waited_s for one in results)
-            if waited_s >= self._patience_s(partition):
-                if self._unreached:
-                    raise RestartError(partition.text)
-                return partition.text
-            if not waited_s:
-                return partition.text  # A join shows it in the status.
+            self._note_unreached(generation.rank, partition, targets)
+            if not partition.is_awaited:
+                self._warn(partition.text)
+                return ""
+            waited_s = self._time_waited(partition, results)
+            is_overdue = waited_s >= self._patience_s(partition)
+            if is_overdue and generation.rank in partition.cut_off:
+                raise self._ending(partition, targets)
+            if is_overdue or not waited_s or time.monotonic() >= rejoin_at:
+                return partition.text  # A join also shows it in the status.
             self._wait(lambda: self._must_stop(generation), CHECK_S)
         is_holding = self._found_at < math.inf and self._must_stop(generation)
         return "the training network was being tested" if is_holding else ""
@@ -112,19 +118,28 @@ class Network:
                 "Check its cable and its switch port, and start this node again.",
             )
 
-    def _note(self, rank: int, partition: Partition, targets: list[PingTarget]) -> bool:
-        """Return True if a node with the state is cut off."""
+    def _note_unreached(self, rank: int, partition: Partition, targets: list[PingTarget]) -> None:
+        """If a job has never trained and nobody reaches anybody, its settings are wrong."""
         kept = [targets[one] for one in partition.kept]
-        is_left_out = rank in partition.cut_off and any(one.has_state for one in kept)
+        may_end = any(one.has_state for one in kept) or not partition.is_widespread
+        is_left_out = targets[rank].fault or (rank in partition.cut_off and may_end)
         self._unreached = kept[:WATCHED_MAX] if is_left_out else []
-        if not any(targets[one].has_state for one in partition.cut_off):
-            self._warn(partition.text)
-            return False
-        if self._found_at == math.inf:
-            self._found_at = time.monotonic()
+
+    def _time_waited(self, partition: Partition, results: list[Result]) -> float:
+        """The ports of a switch return one by one, so the last ones get their time anew."""
+        is_ebbing = not partition.is_widespread and any(one.began_widespread for one in results)
+        if is_ebbing or self._found_at == math.inf:
+            self._found_at, self._began_widespread = time.monotonic(), partition.is_widespread
             limit_s = self._patience_s(partition)
             self._warn(f"{partition.text}. The job waits up to {limit_s:g} s for the network")
-        return True
+        return 0.0 if is_ebbing else max(one.waited_s for one in results)
+
+    def _ending(self, partition: Partition, targets: list[PingTarget]) -> Exception:
+        """At a job's start this must count as a failure, or it could repeat forever."""
+        if any(one.has_state for one in targets):
+            return RestartError(partition.text)
+        self._pool.kill()
+        return FailedError(partition.text)
 
     def _patience_s(self, partition: Partition) -> float:
         return self._node.client.options.join_timeout_s if partition.is_widespread else CUT_OFF_S
@@ -134,13 +149,18 @@ class Network:
     ) -> tuple[list[PingTarget], list[Result]] | None:
         """Return None if the nodes do not all meet."""
         (host, fault), name = self._address(), self._node.client.options.node_id
-        own = PingTarget(name, has_state, host.partition("%")[0], self._listen(host), fault)
+        port, has_connected = self._listen(host), not self._pool.silent(Did.CONNECT, Did.RESTORE)
+        own = PingTarget(name, has_state, host.partition("%")[0], port, fault, has_connected)
         if (targets := self._gather(generation, "listening", own)) is None:
             return None
         ranks = peers_of(generation.rank, len(targets)) if own.port else []
         errors = _ping({one: targets[one] for one in ranks}, host, self._wait)
+        if all(one.has_connected for one in targets):  # A firewall may stop only the pings.
+            errors = {rank: error for rank, error in errors.items() if error == TOO_LARGE}
         waited_s = max(0.0, time.monotonic() - self._found_at)
-        results = self._gather(generation, "pinged", Result(errors, waited_s))
+        results = self._gather(
+            generation, "pinged", Result(errors, waited_s, self._began_widespread)
+        )
         return None if results is None else (targets, results)
 
     def _address(self) -> interfaces.TrainingAddress:

@@ -16,6 +16,8 @@ class PingTarget(NamedTuple):
     port: int = 0
     fault: str = ""
     """What it knows to be wrong with its own interface."""
+    has_connected: bool = False
+    """Its workers reached the others in the last world that they tried."""
 
 
 class Result(NamedTuple):
@@ -24,7 +26,8 @@ class Result(NamedTuple):
     errors: dict[int, str]
     """Why it did not reach some of its peers, by their group rank."""
     waited_s: float = 0.0
-    """The time since a test has first found a node with the state cut off."""
+    """The time since a test has first found a node cut off that the job waits for."""
+    began_widespread: bool = False
 
 
 bounds.decoder(PingTarget)
@@ -39,6 +42,8 @@ class Partition(NamedTuple):
     text: str
     is_widespread: bool
     """Most nodes are cut off, or all know of a fault. Then it is not theirs, and may soon end."""
+    is_awaited: bool
+    """The job waits for those nodes. A running one does not wait for newcomers."""
 
 
 def peers_of(rank: int, size: int) -> list[int]:
@@ -62,9 +67,10 @@ def find_partition(targets: list[PingTarget], results: list[Result]) -> Partitio
     sides = [names_of([targets[rank].name for rank in side]) for side in (cut_off, kept)]
     text = "the training network separates {} from {}".format(*sides)
     is_widespread = len(cut_off) > len(kept) or all(one.fault for one in targets)
-    return Partition(
-        kept, cut_off, f"{text}: {_evidence(targets, results, {*kept})}", is_widespread
-    )
+    is_start = not any(one.has_state for one in targets)
+    is_awaited = not is_widespread if is_start else any(targets[one].has_state for one in cut_off)
+    evidence = _evidence(targets, results, {*kept})
+    return Partition(kept, cut_off, f"{text}: {evidence}", is_widespread, is_awaited)
 
 
 def _groups(targets: list[PingTarget], results: list[Result]) -> list[list[int]]:

@@ -15,6 +15,7 @@ PING_S = 3.0
 """It allows for one lost SYN, which the kernel resends after 1 s."""
 
 REFUSED = "connection refused"
+TOO_LARGE = "it connects, but large packets get lost; compare the MTUs"
 
 
 def _address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
@@ -68,7 +69,7 @@ class TcpPing:
             sock.send(bytes(min(size, PING_BYTES_MAX)), socket.MSG_NOSIGNAL)
             self._has_sent = True
         if _has_unacknowledged_bytes(sock):
-            self.error = "it connects, but large packets get lost; compare the MTUs"
+            self.error = TOO_LARGE
         else:
             self.error = ""
             self.close()

@@ -12,7 +12,7 @@ class Retries:
 
     def __init__(self) -> None:
         self._connect_by = math.inf
-        self._has_begun = False
+        self._has_begun = True
         """The workers got the last generation's world. One that was skipped has not failed."""
         self.count = 0
         self.is_late = False

@@ -8,6 +8,9 @@ import pytest
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
 from rdzv.torch.inprocess.agent import network
+from rdzv.torch.inprocess.agent.ping import REFUSED, TOO_LARGE
+from rdzv.torch.inprocess.agent.retries import Retries
+from rdzv.torch.inprocess.agent.shapes import NodeShape
 from rdzv.torch.inprocess.channel import Did, Do
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
@@ -70,6 +73,76 @@ def test_a_network_that_returns_in_time_costs_no_restart_and_no_try(cluster: Clu
     plug(b, WORKING)
     orders = [host.enters() for host in hosts]
     assert [(one.environment["WORLD_SIZE"], one.retries) for one in orders] == [("2", 2)] * 2
+
+
+def test_the_last_port_of_a_switch_that_reboots_gets_its_own_time(cluster: Cluster) -> None:
+    hosts = a, b = pair(cluster)
+    for host in hosts:
+        plug(host, DEAD)
+    fail_twice(hosts)
+    until(lambda: "separates b from a" in cluster.servers[0].log, TIMEOUT_S, "the server knows")
+    for host in hosts:
+        host.node.client.options = dataclasses.replace(host.node.client.options, join_timeout_s=1e6)
+        host.supervisor.network._found_at -= 10 * TIMEOUT_S
+    plug(a, WORKING)
+    stays(lambda: not (a.has_order or b.has_order), 0.5, "the job waits for b")
+    plug(b, WORKING)
+    assert [host.enters().environment["WORLD_SIZE"] for host in hosts] == ["2", "2"]
+
+
+def test_at_the_start_only_the_node_without_a_link_fails_and_then_waits(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    cluster.server()
+    hosts = broken, healthy = Host(cluster, "a"), Host(cluster, "b")
+    monkeypatch.setattr(broken.pool, "kill", lambda: None)  # The test is its worker.
+    plug(broken, DEAD)
+    for _ in range(2):
+        for host in hosts:
+            host.gets(Do.ENTER)
+            host.say(Did.ENTER)
+        fail(hosts)
+    broken.gets(Do.RELEASE)
+    assert (healthy.enters().retries, broken.restarts) == (0, False)
+    looks = iter([False, True])
+    broken.supervisor.network.await_return(looks.__next__)
+    assert not [*looks]
+
+
+@pytest.mark.parametrize("error", [REFUSED, TOO_LARGE])
+@pytest.mark.parametrize("connects", [False, True])
+def test_a_world_that_has_connected_refutes_a_ping_that_has_not(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, connects: bool, error: str
+) -> None:
+    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    monkeypatch.setattr(network, "_ping", lambda peers, *_: dict.fromkeys(peers, error))
+    hosts = a, _ = pair(cluster)
+    fail(hosts)
+    for host in hosts:
+        host.gets(Do.ENTER)
+        host.say(Did.ENTER)
+        if connects:
+            host.say(Did.CONNECT)
+    fail(hosts)
+    is_refuted = connects and error == REFUSED
+    assert a.enters().environment["WORLD_SIZE"] == ("2" if is_refuted else "1")
+
+
+def test_a_long_wait_is_reported_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(network, "REPORT_S", 0.05)
+    hosts = pair(cluster)
+    plug(hosts[1], DEAD)
+    fail_twice(hosts)
+    until(lambda: cluster.servers[0].log.count("separates") > 3, TIMEOUT_S, "several joins")
+    plug(hosts[1], WORKING)
+    assert [host.enters().retries for host in hosts] == [2, 2]
+
+
+def test_the_failure_of_the_world_in_which_the_workers_started_counts() -> None:
+    retries = Retries()
+    retries.note_generation([NodeShape("default", 1, survivor=True, broke=True)], 1)
+    assert retries.count == 1
 
 
 def test_one_failure_tests_nothing(cluster: Cluster) -> None:

@@ -68,6 +68,7 @@ def test_a_node_that_only_accepts_no_connections_is_left_out_and_named() -> None
         [0],
         "the training network separates n0 from n1, n2: n1 did not reach 10.0.0.0 (timed out)",
         False,
+        True,
     )
 
 
@@ -78,7 +79,7 @@ def test_one_broken_pair_blames_neither() -> None:
 def test_of_two_nodes_the_first_stays_unless_it_knows_of_a_fault() -> None:
     assert cut_off(judge(2, lambda *_: True)) == [1]
     text = "the training network separates n0 from n1: on n0, no link"
-    assert judge(2, lambda *_: False, dead={0}) == ([1], [0], text, False)
+    assert judge(2, lambda *_: False, dead={0}) == ([1], [0], text, False, True)
 
 
 def test_the_only_node_with_the_state_stays_however_broken_it_is() -> None:
@@ -90,3 +91,15 @@ def test_a_switch_that_reboots_is_no_fault_of_single_nodes(size: int, dead: set[
     partition = judge(size, lambda *_: True, dead=dead)
     assert partition is not None
     assert partition.is_widespread
+
+
+@pytest.mark.parametrize(
+    ("new", "broken", "is_awaited"),
+    [({2}, {2}, False), ({1}, {2}, True), ({0, 1, 2}, {2}, True), ({0, 1, 2}, {1, 2}, False)],
+)
+def test_a_job_waits_for_its_state_and_at_its_start_for_a_few_nodes(
+    new: set[int], broken: set[int], is_awaited: bool
+) -> None:
+    partition = judge(3, lambda *pair: not broken.isdisjoint(pair), new=new)
+    assert partition is not None
+    assert partition.is_awaited is is_awaited
