@@ -62,7 +62,7 @@ class Rates:
         """This step has its gradients, so all ranks are past the last one. Otherwise let it be."""
         if not store.check([self._key]):
             return []
-        return msgspec.msgpack.decode(store.get(self._key), type=list[float])
+        return _numbers(store.get(self._key))
 
     def _compare(self, theirs: list[float]) -> None:
         for own, other in zip(self._own, theirs, strict=False):
@@ -126,9 +126,10 @@ class Weights:
             return
         # Under DDP's join(), ranks reach the same number at different times.
         key, own = f"rdzv/weights/{self._shard}/{number}/{_collectives()}", self._read()
-        first = _ask_store(lambda store: store.compare_set(key, "", msgspec.msgpack.encode(own)))
+        packed = msgspec.msgpack.encode(own)
+        first = _ask_store(lambda store: _numbers(store.compare_set(key, "", packed)))
         self._due = number * SPACING if first else None
-        if first and self._differ(own, msgspec.msgpack.decode(first, type=list[float])):
+        if first and self._differ(own, first):
             self._due = None
             log.warning(
                 "rdzv: rank %d has other weights than its replicas, at step %d of this world. "
@@ -164,11 +165,16 @@ def _ask_store(ask: Callable[[dist.Store], T]) -> T | None:
     store, answers = c10d._get_default_store(), list[T]()
 
     def work() -> None:
-        with contextlib.suppress(dist.DistError):
+        # After its connection was cut, torch may read an older reply as this one's length.
+        with contextlib.suppress(dist.DistError, msgspec.DecodeError, MemoryError):
             answers.append(ask(store))
 
     Refresher("rdzv-drift", work).run(STORE_S)
     return answers[0] if answers else None
+
+
+def _numbers(packed: bytes) -> list[float]:
+    return msgspec.msgpack.decode(packed, type=list[float])
 
 
 def _number(rate: object) -> float:

@@ -75,12 +75,12 @@ def unwrap(optimizer: Any) -> Any:
     A wrapper may inherit from torch's class only to please the schedulers. Its own step then has no
     hooks, because it never calls the constructor.
     """
-    if hasattr(optimizer, "optimizer"):
-        return optimizer.optimizer
-    if not isinstance(optimizer, torch.optim.Optimizer) or hasattr(type(optimizer).step, "hooked"):
-        return optimizer
-    held = {one for one in vars(optimizer).values() if isinstance(one, torch.optim.Optimizer)}
-    return unwrap(held.pop()) if len(held) == 1 else optimizer
+    inner = getattr(optimizer, "optimizer", optimizer)
+    if hasattr(getattr(type(inner), "step", None), "hooked"):
+        return inner
+    members = getattr(inner, "__dict__", {}).values()
+    held = {one for one in members if isinstance(one, torch.optim.Optimizer)}
+    return unwrap(held.pop()) if len(held) == 1 else inner
 
 
 def load_optimizer(optimizer: torch.optim.Optimizer, sent: Any) -> None:

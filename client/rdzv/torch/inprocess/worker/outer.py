@@ -235,13 +235,13 @@ class OuterSteps:
 
     def roll_back(self) -> bool:
         """Undo the settings of a wrapper's unfinished step. Return True if it has torn weights."""
-        if (call := self._plain_call()) is None:
-            for group, old in _without_decay(self._before_any_call):
-                group["weight_decay"] = old["weight_decay"]
-            return False
-        for group, old in call.settings:
+        call = self._plain_call()
+        for group, old in call.settings if call is not None else ():
             group.update(old)
-        return call.wrapper.kind not in self._trainers and self._before_call.changed()
+        for group, old in _without_decay(self._before_any_call):  # That may be further out.
+            group["weight_decay"] = old["weight_decay"]
+        is_wrappers = call is not None and call.wrapper.kind not in self._trainers
+        return is_wrappers and self._before_call.changed()
 
     def _plain_call(self) -> _Call | None:
         """A `step` with a forward pass belongs to a trainer, which is part of the script."""

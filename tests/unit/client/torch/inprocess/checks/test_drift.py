@@ -99,9 +99,12 @@ def test_ranks_that_reach_a_step_at_different_times_are_not_compared(
     assert not caplog.records
 
 
-def test_a_store_that_has_failed_is_not_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("reply", [torch.distributed.DistNetworkError("reset"), b"\x93"])
+def test_a_store_that_has_failed_is_not_asked_again(
+    monkeypatch: pytest.MonkeyPatch, reply: object
+) -> None:
     pair = Pair(monkeypatch)
-    pair.store.compare_set.side_effect = torch.distributed.DistNetworkError("reset")
+    pair.store.compare_set.side_effect = [reply] * 100
     pair.train(40, lambda rank, step: 0)
     assert pair.store.compare_set.call_count == len(pair.ranks)
 

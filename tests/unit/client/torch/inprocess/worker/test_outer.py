@@ -418,11 +418,15 @@ def test_a_first_step_that_is_refused_keeps_the_rate_that_the_script_has_set(one
     assert (one.gate.roll_back(), group["lr"]) == (0, 0.123)
 
 
+@pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("looks_like_a_trainer", ["takes a norm", "takes an argument"])
-def test_a_pause_never_leaves_the_decay_at_zero(one: Guarded, looks_like_a_trainer: str) -> None:
+def test_a_pause_never_leaves_the_decay_at_zero(
+    one: Guarded, looks_like_a_trainer: str, is_nested: bool
+) -> None:
     class Larc:
         def __init__(self) -> None:
-            self.inner = one.optimizers[0]
+            inner = one.optimizers[0]
+            self.inner = Wrapper(inner, lambda: None) if is_nested else inner
 
         def step(self, *_: object) -> None:
             if looks_like_a_trainer == "takes a norm":
