@@ -30,7 +30,7 @@ from rdzv.torch.inprocess.agent.shapes import payloads
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S
 from rdzv.torch.node import Node
-from rdzv_proto.messages import Released
+from rdzv_proto.messages import MemberPage, Members, Released
 
 T = TypeVar("T", PingTarget, Result)
 
@@ -65,6 +65,8 @@ class Network:
         self._found_at, self._began_widespread = math.inf, False
         self._unreached: list[PingTarget] = []
         """The nodes that this one is cut off from."""
+        self._sees_fault = False
+        """Its own link or pings have failed. It cannot see a firewall that only lets nothing in."""
 
     def note_success(self) -> None:
         self._found_at, self._began_widespread, self._unreached = math.inf, False, []
@@ -85,15 +87,14 @@ class Network:
                 self.note_success()
                 self.close()
                 return ""
-            self._note_unreached(generation.rank, partition, targets)
+            self._note_unreached(generation.rank, partition, targets, results[generation.rank])
             if not partition.is_awaited:
                 self._warn(partition.text)
                 return ""
             waited_s = self._time_waited(partition, results)
-            is_overdue = waited_s >= self._patience_s(partition)
-            if is_overdue and generation.rank in partition.cut_off:
+            if generation.rank in partition.cut_off and self._is_overdue(partition, waited_s):
                 raise self._ending(partition, targets)
-            if is_overdue or not waited_s or time.monotonic() >= rejoin_at:
+            if not waited_s or time.monotonic() >= rejoin_at:
                 return partition.text  # A join also shows it in the status.
             self._wait(lambda: self._must_stop(generation), CHECK_S)
         is_holding = self._found_at < math.inf and self._must_stop(generation)
@@ -106,7 +107,13 @@ class Network:
         if not self._unreached or self._is_back():
             return
         limit_s = self._node.client.options.join_timeout_s
-        self._warn(f"new workers start when this node reaches the others, within {limit_s:g} s")
+        if self._sees_fault:
+            self._warn(f"new workers start when this node reaches the others, within {limit_s:g} s")
+        else:
+            limit_s /= 2  # Others that wait for this node give up after the whole time.
+            self._warn(
+                f"this node cannot see when the fault ends, and tries again in {limit_s:g} s"
+            )
         deadline = time.monotonic() + limit_s
         while time.monotonic() < deadline:
             time.sleep(CHECK_S)
@@ -118,20 +125,24 @@ class Network:
                 "Check its cable and its switch port, and start this node again.",
             )
 
-    def _note_unreached(self, rank: int, partition: Partition, targets: list[PingTarget]) -> None:
+    def _note_unreached(
+        self, rank: int, partition: Partition, targets: list[PingTarget], own: Result
+    ) -> None:
         """If a job has never trained and nobody reaches anybody, its settings are wrong."""
         kept = [targets[one] for one in partition.kept]
         may_end = any(one.has_state for one in kept) or not partition.is_widespread
         is_left_out = targets[rank].fault or (rank in partition.cut_off and may_end)
         self._unreached = kept[:WATCHED_MAX] if is_left_out else []
+        self._sees_fault = bool(targets[rank].fault or {*own.errors.values()} - {REFUSED})
 
     def _time_waited(self, partition: Partition, results: list[Result]) -> float:
         """The ports of a switch return one by one, so the last ones get their time anew."""
         is_ebbing = not partition.is_widespread and any(one.began_widespread for one in results)
         if is_ebbing or self._found_at == math.inf:
             self._found_at, self._began_widespread = time.monotonic(), partition.is_widespread
-            limit_s = self._patience_s(partition)
-            self._warn(f"{partition.text}. The job waits up to {limit_s:g} s for the network")
+            text = f"The job waits up to {self._patience_s(partition):g} s for the network"
+            is_short = self._shortfall(partition) and not partition.is_widespread
+            self._warn(f"{partition.text}. {text}{', unless it has spares' if is_short else ''}")
         return 0.0 if is_ebbing else max(one.waited_s for one in results)
 
     def _ending(self, partition: Partition, targets: list[PingTarget]) -> Exception:
@@ -142,7 +153,24 @@ class Network:
         return FailedError(partition.text)
 
     def _patience_s(self, partition: Partition) -> float:
-        return self._node.client.options.join_timeout_s if partition.is_widespread else CUT_OFF_S
+        is_needed = partition.is_widespread or self._shortfall(partition)
+        return max(CUT_OFF_S, self._node.client.options.join_timeout_s if is_needed else 0.0)
+
+    def _shortfall(self, partition: Partition) -> int:
+        return max(0, self._node.client.options.min_nodes - len(partition.kept))
+
+    def _is_overdue(self, partition: Partition, waited_s: float) -> bool:
+        """If the others could only wait for these nodes, giving up would just risk their shards."""
+        if waited_s >= self._patience_s(partition):
+            return True
+        if waited_s < CUT_OFF_S or partition.is_widespread:
+            return False
+        size = len(partition.kept) + len(partition.cut_off)
+        page = self._server.ask(Members(run=self._node.engine.run, offset=size))
+        self._wait(page.is_set, PING_S)
+        others = page.value.members if isinstance(page.value, MemberPage) else []
+        spares = sum(one.state == "standby" and not one.drained for one in others)
+        return spares >= self._shortfall(partition)
 
     def _test(
         self, generation: Generation, has_state: bool
@@ -188,7 +216,7 @@ class Network:
     def _is_back(self) -> bool:
         """A refusal is an answer too. The others close their ports with their workers."""
         host, fault = self._address()
-        if fault:
+        if fault or not self._sees_fault:
             return False
         peers = dict(enumerate(one for one in self._unreached if one.port))
         errors = _ping(peers, host, lambda _, seconds: time.sleep(seconds))

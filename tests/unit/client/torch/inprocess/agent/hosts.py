@@ -15,9 +15,11 @@ class Host:
     """A node, and one of its workers."""
 
     def __init__(
-        self, cluster: Cluster, name: str, timeout_s: float = TIMEOUT_S, workers: int = 1
-    ) -> None:
-        client = cluster.client(cluster.servers[0], "job", node_id=name, min_nodes=1, max_nodes=2)
+        self, cluster: Cluster, name: str, timeout_s: float = TIMEOUT_S, workers: int = 1,
+        min_nodes: int = 1,
+    ) -> None:  # fmt: skip
+        sizes = {"min_nodes": min_nodes, "max_nodes": 2}
+        client = cluster.client(cluster.servers[0], "job", node_id=name, **sizes)
         client.connect()
         self.node = Node(client, "")
         cluster.callback(self.node.close, "drained", "", None, 1.0)

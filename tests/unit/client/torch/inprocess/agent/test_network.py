@@ -8,6 +8,7 @@ import pytest
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
 from rdzv.torch.inprocess.agent import network
+from rdzv.torch.inprocess.agent.partition import PingTarget
 from rdzv.torch.inprocess.agent.ping import REFUSED, TOO_LARGE
 from rdzv.torch.inprocess.agent.retries import Retries
 from rdzv.torch.inprocess.agent.shapes import NodeShape
@@ -145,6 +146,22 @@ def test_the_failure_of_the_world_in_which_the_workers_started_counts() -> None:
     assert retries.count == 1
 
 
+def test_a_node_that_the_job_needs_gives_up_only_for_a_spare(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    cluster.server()
+    hosts = broken, healthy = [Host(cluster, name, min_nodes=2) for name in "ab"]
+    for host in hosts:
+        host.enters()
+    plug(broken, DEAD)
+    fail_twice(hosts)
+    stays(lambda: not broken.has_order, 0.7, "it keeps its workers")
+    Host(cluster, "c", min_nodes=2)
+    broken.gets(Do.RELEASE)
+    assert healthy.enters().environment["WORLD_SIZE"] == "2"
+
+
 def test_one_failure_tests_nothing(cluster: Cluster) -> None:
     hosts = pair(cluster)
     plug(hosts[1], DEAD)
@@ -194,6 +211,26 @@ def test_the_wait_of_a_node_without_a_link_ends_with_the_job_or_with_its_time(
     client.options = dataclasses.replace(client.options, join_timeout_s=0.1)
     with pytest.raises(JoinTimeout, match=r"ib0 has no link, and it has waited 0\.1 s"):
         broken.supervisor.network.await_return(lambda: False)
+
+
+def test_a_node_whose_own_pings_pass_a_firewall_does_not_return_at_once(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def ping(peers: dict[int, PingTarget], *_: object) -> dict[int, str]:
+        return {rank: "timed out" for rank, peer in peers.items() if peer.name == "b"}
+
+    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    monkeypatch.setattr(network, "_ping", ping)
+    hosts = _, closed = pair(cluster)
+    fail(hosts)
+    for host in hosts:
+        host.gets(Do.ENTER)
+        host.say(Did.ENTER)
+    fail(hosts)
+    closed.gets(Do.RELEASE)
+    looks = iter([False, True])
+    closed.supervisor.network.await_return(looks.__next__)
+    assert not [*looks]
 
 
 def test_a_link_that_the_job_may_not_need_delays_nothing(cluster: Cluster) -> None:
