@@ -23,7 +23,7 @@ from rdzv.torch.inprocess.agent.partition import (
     find_partition,
     peers_of,
 )
-from rdzv.torch.inprocess.agent.ping import PING_S, REFUSED, TOO_LARGE, TcpPing, listen
+from rdzv.torch.inprocess.agent.ping import PING_S, REFUSED, TOO_LARGE, TcpPing, drop_pings, listen
 from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.agent.requests import Requests
 from rdzv.torch.inprocess.agent.shapes import payloads
@@ -70,6 +70,11 @@ class Network:
 
     def note_success(self) -> None:
         self._found_at, self._began_widespread, self._unreached = math.inf, False, []
+
+    def serve(self) -> None:
+        """Call this every few seconds."""
+        if self._listener is not None:
+            drop_pings(self._listener)
 
     def close(self) -> None:
         if self._listener is not None:
@@ -195,7 +200,7 @@ class Network:
         return interfaces.training_address(self._pool.workers[0].place.interfaces)
 
     def _listen(self, host: str) -> int:
-        """Return the port, or 0. Each test needs a new one, because its pings fill the backlog."""
+        """Return the port, or 0. The address may have changed since the last test."""
         self.close()
         with contextlib.suppress(OSError):
             if host:

@@ -14,6 +14,9 @@ PING_BYTES_MAX = 10_000
 PING_S = 3.0
 """It allows for one lost SYN, which the kernel resends after 1 s."""
 
+BACKLOG = 128
+"""A test brings at most 24 pings, and older kernels allow no more than this."""
+
 REFUSED = "connection refused"
 TOO_LARGE = "it connects, but large packets get lost; compare the MTUs"
 
@@ -26,7 +29,16 @@ def _address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
 def listen(host: str) -> socket.socket:
     """Open a free port for pings. Nothing is ever read from it."""
     family, address = _address(host, 0)
-    return socket.create_server(address, family=family)
+    listener = socket.create_server(address, family=family, backlog=BACKLOG)
+    listener.setblocking(False)
+    return listener
+
+
+def drop_pings(listener: socket.socket) -> None:
+    """Make room for new ones. A ping that is still under way ends as it would have."""
+    with contextlib.suppress(OSError):
+        for _ in range(BACKLOG):
+            listener.accept()[0].close()
 
 
 class TcpPing:

@@ -8,6 +8,7 @@ import msgspec
 from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.patience import PROGRESS_STEPS
+from rdzv.torch.workers import Workers
 from rdzv_proto import bounds
 from rdzv_proto.messages import Released
 
@@ -74,6 +75,11 @@ def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[
         "ROLE_RANK": sum(node.workers for node in before if node.role == role) + local_rank,
         "ROLE_WORLD_SIZE": sum(node.workers for node in shapes if node.role == role),
     }
+
+
+def workers_of(pool: Pool, shapes: list[NodeShape], group_rank: int) -> Workers:
+    ranks = {one.pid: ranks_of(shapes, group_rank, one.local_rank)["RANK"] for one in pool.workers}
+    return Workers(ranks, len(ranks), sum(node.workers for node in shapes))
 
 
 def newcomers(shapes: list[NodeShape]) -> str:

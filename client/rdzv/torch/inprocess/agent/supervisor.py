@@ -32,6 +32,7 @@ from rdzv.torch.inprocess.agent.shapes import (
     ranks_of,
     shape_of,
     state_key,
+    workers_of,
 )
 from rdzv.torch.inprocess.agent.stopping import Stopping
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
@@ -510,16 +511,14 @@ class Supervisor:
 
     def _enter(self, generation: Generation, shapes: list[NodeShape], why: str) -> None:
         pool, retries = self._pool, self._retries.count
-        ranks = {w.pid: ranks_of(shapes, generation.rank, w.local_rank) for w in pool.workers}
-        size = sum(node.workers for node in shapes)
-        found = Workers({pid: one["RANK"] for pid, one in ranks.items()}, len(ranks), size)
-        shared = self._publish(generation, found)
+        shared = self._publish(generation, workers_of(pool, shapes, generation.rank))
         pool.next_world()
         # A restart of a busy worker, such as one that evaluates, must not cost the job its state.
         self._entry.is_needed = (len(shapes) == 1 or not self._new) and not retries
         self._entry.start(time.monotonic())
         for worker in pool.workers:
-            environment = shared | {name: str(value) for name, value in ranks[worker.pid].items()}
+            ranks = ranks_of(shapes, generation.rank, worker.local_rank)
+            environment = shared | {name: str(value) for name, value in ranks.items()}
             worker.channel.send(
                 Order(Do.ENTER, pool.world, why, 0, environment, self._outdated, retries)
             )
@@ -534,6 +533,7 @@ class Supervisor:
         deadline = time.monotonic() + timeout_s
         while True:
             self._check()
+            self.network.serve()
             if condition() and not self._join.needs_restart:
                 return True
             now = time.monotonic()

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from rdzv.torch.inprocess.agent.ping import REFUSED, TcpPing, listen
+from rdzv.torch.inprocess.agent.ping import BACKLOG, REFUSED, TcpPing, drop_pings, listen
 from tests.kit import netns
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
@@ -25,6 +25,13 @@ def test_a_port_answers_although_nobody_accepts_and_refuses_once_it_is_closed() 
     assert error_of(*address) == REFUSED
 
 
+def test_old_pings_leave_room_for_new_ones() -> None:
+    with listen("127.0.0.1") as listener:
+        for _ in range(BACKLOG + 10):
+            assert error_of(*listener.getsockname()) == ""
+            drop_pings(listener)
+
+
 def test_a_name_is_never_looked_up() -> None:
     assert "name lookup failed" in error_of("localhost", 1)
 
@@ -38,6 +45,7 @@ def test_a_switch_port_with_a_small_mtu_is_noticed(cluster: Cluster) -> None:
         listener = cluster.enter_context(listen(far.address))
     with netns.inside(near), closing(TcpPing(*listener.getsockname())) as ping:
         until(lambda: ping.is_over() or "MTU" in ping.error, TIMEOUT_S, "it connects")
+        drop_pings(listener)
         stays(lambda: not ping.is_over(), 0.3, "the packet is lost")
     net.set_port(far, "mtu 1500")
     with netns.inside(near):
