@@ -70,17 +70,18 @@ def keeping_groups() -> Iterator[None]:
 
 
 def unwrap(optimizer: Any) -> Any:
-    """Return the optimizer that makes the steps of this one.
+    """Return the optimizer whose hooks see the steps of this one.
 
-    A wrapper may inherit from torch's class only to please the schedulers. Its own step then has no
-    hooks, because it never calls the constructor.
+    A wrapper may inherit from torch's class only to please the schedulers, and delegate all else.
     """
-    inner = getattr(optimizer, "optimizer", optimizer)
-    if hasattr(getattr(type(inner), "step", None), "hooked"):
-        return inner
-    members = getattr(inner, "__dict__", {}).values()
-    held = {one for one in members if isinstance(one, torch.optim.Optimizer)}
-    return unwrap(held.pop()) if len(held) == 1 else inner
+    if hasattr(optimizer, "optimizer"):
+        return optimizer.optimizer
+    own, hooks = getattr(optimizer, "__dict__", {}), "_optimizer_step_pre_hooks"
+    if not own.keys().isdisjoint(("state", "param_groups", hooks)):
+        return optimizer
+    held = (one for one in own.values() if isinstance(one, torch.optim.Optimizer))
+    shared = getattr(optimizer, hooks, None)
+    return next((one for one in held if vars(one).get(hooks, ()) is shared), optimizer)
 
 
 def load_optimizer(optimizer: torch.optim.Optimizer, sent: Any) -> None:

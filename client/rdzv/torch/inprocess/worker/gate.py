@@ -315,9 +315,9 @@ class StepGate:
             self._not_called.remove(optimizer)
             found = self._watch_wrappers(map(Wrapper, callers_of_step()))
         elif self._outer.suspects_wrapper(optimizer):
-            found = [Wrapper(one) for one in callers_of_step() if wraps(one, [optimizer])]
             kinds = {one.kind for one in self._wrappers}  # Each watch adds a frame to their calls.
-            self._watch_wrappers(one for one in found if one.kind not in kinds)
+            new = (Wrapper(one) for one in callers_of_step() if type(one) not in kinds)
+            found = self._watch_wrappers(new)
         else:
             return
         for wrapper in found:

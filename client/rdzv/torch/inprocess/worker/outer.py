@@ -68,8 +68,12 @@ def autograd_nodes() -> int:
 def wraps(one: object, optimizers: list[Optimizer]) -> bool:
     """Not every wrapper inherits from torch's class. But it has a `step`, and holds the other."""
     own = set(map(id, optimizers))
-    if id(one) in own or issubclass(type(one), LRScheduler) or type(one).__name__ == PASSES_ON:
+    if issubclass(type(one), LRScheduler) or type(one).__name__ == PASSES_ON:
         return False
+    if id(one) in own:  # It may inherit only to please the schedulers, and skip the constructor.
+        groups = getattr(one, "param_groups", ())
+        shares_groups = sum(each.param_groups is groups for each in optimizers) > 1
+        return shares_groups and not hasattr(getattr(type(one), "step", None), "hooked")
     held = [one]
     for _ in range(NESTING_MAX):
         held = [x for outer in held if _has_step(outer) for x in vars(outer).values()]

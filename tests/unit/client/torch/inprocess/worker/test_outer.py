@@ -515,6 +515,17 @@ def test_a_wrapper_that_only_inherits_from_torchs_class_is_no_optimizer_of_its_o
     assert (one.gate.roll_back(), group["weight_decay"]) == (1, 0.5)
 
 
+def test_a_step_that_bypasses_the_watch_brings_no_old_decay_back(one: Guarded) -> None:
+    one.begin()
+    (group,), step = one.optimizers[0].param_groups, Wrapper(one.optimizers[0], lambda: None).step
+    for group["weight_decay"] in (0.5, 0.5, 0):
+        step()
+    one.link.begin_step = lambda: "a node arrives"
+    with pytest.raises(WorldEnded):
+        step()
+    assert (one.gate.roll_back(), group["weight_decay"]) == (3, 0)
+
+
 def test_a_wrapper_that_has_once_skipped_a_step_is_gated_again(one: Guarded) -> None:
     wrapper = wrap(one, lambda: one.model[0].weight.data.mul_(0.9))
     wrapper.inner = Mock()
