@@ -62,29 +62,38 @@ class Network:
         self._wait, self._is_leaving = wait, is_leaving
         self._listener: socket.socket | None = None
         """It stays open after a test that found nodes cut off. They ping it until they are back."""
-        self._found_at, self._began_widespread = math.inf, False
+        self._host, self._is_testing = "", False
+        self._found_at, self._best_health = math.inf, 0
         self._unreached: list[PingTarget] = []
         """The nodes that this one is cut off from."""
         self._sees_fault = False
         """Its own link or pings have failed. It cannot see a firewall that only lets nothing in."""
 
     def note_success(self) -> None:
-        self._found_at, self._began_widespread, self._unreached = math.inf, False, []
+        self._found_at, self._best_health, self._unreached = math.inf, 0, []
 
     def serve(self) -> None:
-        """Call this every few seconds."""
-        if self._listener is not None:
+        """Call this every few seconds. The few pings of a test are best left alone."""
+        if self._listener is not None and not self._is_testing:
             drop_pings(self._listener)
 
     def close(self) -> None:
         if self._listener is not None:
             self._listener.close()
+            self._listener = None
 
     def check(self, generation: Generation, *, has_state: bool) -> str:
         """Wait while the job needs a node that is cut off. Raise if this one must give up for that.
 
         Return a reason to join again, or nothing if the workers should try this world.
         """
+        self._is_testing = True
+        try:
+            return self._await_network(generation, has_state)
+        finally:
+            self._is_testing = False
+
+    def _await_network(self, generation: Generation, has_state: bool) -> str:
         rejoin_at = time.monotonic() + REPORT_S
         while (tested := self._test(generation, has_state)) is not None:
             targets, results = tested
@@ -142,9 +151,10 @@ class Network:
 
     def _time_waited(self, partition: Partition, results: list[Result]) -> float:
         """The ports of a switch return one by one, so the last ones get their time anew."""
-        is_ebbing = not partition.is_widespread and any(one.began_widespread for one in results)
+        health = len(partition.kept) + (not partition.is_widespread)
+        is_ebbing = health > max(one.best_health for one in results)
         if is_ebbing or self._found_at == math.inf:
-            self._found_at, self._began_widespread = time.monotonic(), partition.is_widespread
+            self._found_at, self._best_health = time.monotonic(), health
             text = f"The job waits up to {self._patience_s(partition):g} s for the network"
             is_short = self._shortfall(partition) and not partition.is_widespread
             self._warn(f"{partition.text}. {text}{', unless it has spares' if is_short else ''}")
@@ -191,20 +201,20 @@ class Network:
         if all(one.has_connected for one in targets):  # A firewall may stop only the pings.
             errors = {rank: error for rank, error in errors.items() if error == TOO_LARGE}
         waited_s = max(0.0, time.monotonic() - self._found_at)
-        results = self._gather(
-            generation, "pinged", Result(errors, waited_s, self._began_widespread)
-        )
+        results = self._gather(generation, "pinged", Result(errors, waited_s, self._best_health))
         return None if results is None else (targets, results)
 
     def _address(self) -> interfaces.TrainingAddress:
         return interfaces.training_address(self._pool.workers[0].place.interfaces)
 
     def _listen(self, host: str) -> int:
-        """Return the port, or 0. The address may have changed since the last test."""
-        self.close()
+        """Return the port, or 0. A node that has just given up still pings the last one."""
+        if host != self._host:
+            self.close()
         with contextlib.suppress(OSError):
             if host:
-                self._listener = listen(host)
+                self._listener, self._host = self._listener or listen(host), host
+                drop_pings(self._listener)
                 return int(self._listener.getsockname()[1])
         return 0
 

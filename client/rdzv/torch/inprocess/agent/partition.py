@@ -27,7 +27,8 @@ class Result(NamedTuple):
     """Why it did not reach some of its peers, by their group rank."""
     waited_s: float = 0.0
     """The time since a test has first found a node cut off that the job waits for."""
-    began_widespread: bool = False
+    best_health: int = 0
+    """The most nodes that could go on together since then. One more if the fault was local."""
 
 
 bounds.decoder(PingTarget)

@@ -1,6 +1,7 @@
 """Tests the way to another node with a TCP connection. The other kernel answers on its own."""
 
 import contextlib
+import errno
 import fcntl
 import socket
 import termios
@@ -19,6 +20,8 @@ BACKLOG = 128
 
 REFUSED = "connection refused"
 TOO_LARGE = "it connects, but large packets get lost; compare the MTUs"
+
+_RESETS = (errno.ECONNRESET, errno.EPIPE)
 
 
 def _address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
@@ -80,7 +83,9 @@ class TcpPing:
             size = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
             sock.send(bytes(min(size, PING_BYTES_MAX)), socket.MSG_NOSIGNAL)
             self._has_sent = True
-        if _has_unacknowledged_bytes(sock):
+        # A peer that has closed the connection answers the packet with a reset.
+        is_reset = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in _RESETS
+        if not is_reset and _has_unacknowledged_bytes(sock):
             self.error = TOO_LARGE
         else:
             self.error = ""

@@ -1,6 +1,7 @@
 """Real supervisors whose worlds fail, on a training network that a test breaks."""
 
 import dataclasses
+import socket
 from collections.abc import Sequence
 
 import pytest
@@ -200,6 +201,15 @@ def test_new_workers_start_only_when_the_node_is_back(
 
     broken.supervisor.network.await_return(is_refused)
     assert len(looks) == 3
+
+
+def test_the_others_keep_the_port_open_that_the_node_knows(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken, healthy = cut_off(cluster, monkeypatch)
+    healthy.enters()
+    (known,) = broken.supervisor.network._unreached
+    socket.create_connection((known.host, known.port), TIMEOUT_S).close()
 
 
 def test_the_wait_of_a_node_without_a_link_ends_with_the_job_or_with_its_time(

@@ -1,5 +1,6 @@
 """What a ping tells about the way to another node."""
 
+import select
 from contextlib import closing
 
 import pytest
@@ -30,6 +31,14 @@ def test_old_pings_leave_room_for_new_ones() -> None:
         for _ in range(BACKLOG + 10):
             assert error_of(*listener.getsockname()) == ""
             drop_pings(listener)
+
+
+def test_a_ping_that_is_dropped_before_it_has_sent_succeeds_too() -> None:
+    with listen("127.0.0.1") as listener, closing(TcpPing(*listener.getsockname())) as ping:
+        assert select.select([listener], [], [], TIMEOUT_S)[0]
+        drop_pings(listener)
+        until(ping.is_over, TIMEOUT_S, "the ping ends")
+        assert ping.error == ""
 
 
 def test_a_name_is_never_looked_up() -> None:
