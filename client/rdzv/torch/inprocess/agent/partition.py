@@ -49,7 +49,7 @@ class Partition(NamedTuple):
 
 def peers_of(rank: int, size: int) -> list[int]:
     """Return the ranks at the distances 1, 2, 4, … on a ring. So each pair is tested both ways, and
-    a few tests link all healthy nodes, however the broken ones lie between them.
+    a healthy node stays linked to the others unless nearly all of its peers are broken.
     """
     distances = [1 << power for power in range((size // 2).bit_length())]
     return sorted({(rank + sign * one) % size for one in distances for sign in (1, -1)})

@@ -77,8 +77,9 @@ def ranks_of(shapes: list[NodeShape], group_rank: int, local_rank: int) -> dict[
     }
 
 
-def workers_of(pool: Pool, shapes: list[NodeShape], group_rank: int) -> Workers:
-    ranks = {one.pid: ranks_of(shapes, group_rank, one.local_rank)["RANK"] for one in pool.workers}
+def workers_of(by_pid: dict[int, dict[str, int]], shapes: list[NodeShape]) -> Workers:
+    """`by_pid` has the result of `ranks_of` for each of this node's workers."""
+    ranks = {pid: one["RANK"] for pid, one in by_pid.items()}
     return Workers(ranks, len(ranks), sum(node.workers for node in shapes))
 
 

@@ -511,14 +511,14 @@ class Supervisor:
 
     def _enter(self, generation: Generation, shapes: list[NodeShape], why: str) -> None:
         pool, retries = self._pool, self._retries.count
-        shared = self._publish(generation, workers_of(pool, shapes, generation.rank))
+        ranks = {w.pid: ranks_of(shapes, generation.rank, w.local_rank) for w in pool.workers}
+        shared = self._publish(generation, workers_of(ranks, shapes))
         pool.next_world()
         # A restart of a busy worker, such as one that evaluates, must not cost the job its state.
         self._entry.is_needed = (len(shapes) == 1 or not self._new) and not retries
         self._entry.start(time.monotonic())
         for worker in pool.workers:
-            ranks = ranks_of(shapes, generation.rank, worker.local_rank)
-            environment = shared | {name: str(value) for name, value in ranks.items()}
+            environment = shared | {name: str(value) for name, value in ranks[worker.pid].items()}
             worker.channel.send(
                 Order(Do.ENTER, pool.world, why, 0, environment, self._outdated, retries)
             )

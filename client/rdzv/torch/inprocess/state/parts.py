@@ -117,10 +117,10 @@ class Parts:
             if isinstance(one, torch.nn.Module):
                 self.modules.append(one)
             elif isinstance(one, torch.optim.Optimizer):
-                self.optimizers.append(unwrap(one))
+                self.optimizers.append(stepping := unwrap(one))
                 inherits = type(one).state_dict is torch.optim.Optimizer.state_dict
                 only_wraps = inherits or type(one).__name__ == PASSES_ON
-                if unwrap(one) is not one and not only_wraps:
+                if stepping is not one and not only_wraps:
                     self._outer.append(one)
             elif isinstance(one, MutableMapping) and not hasattr(type(one), "load_state_dict"):
                 dicts.append(one)  # It may answer to any attribute.
