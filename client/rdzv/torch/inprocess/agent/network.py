@@ -9,13 +9,14 @@ import logging
 import math
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import TypeVar
 
 from rdzv import interfaces
 from rdzv.blocking import Generation
-from rdzv.errors import JoinTimeout
+from rdzv.torch.inprocess.agent import ping
 from rdzv.torch.inprocess.agent.endings import FailedError, RestartError
+from rdzv.torch.inprocess.agent.isolation import Isolation
 from rdzv.torch.inprocess.agent.partition import (
     Partition,
     PingTarget,
@@ -23,7 +24,6 @@ from rdzv.torch.inprocess.agent.partition import (
     find_partition,
     peers_of,
 )
-from rdzv.torch.inprocess.agent.ping import PING_S, REFUSED, TOO_LARGE, TcpPing, drop_pings, listen
 from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.agent.requests import Requests
 from rdzv.torch.inprocess.agent.shapes import payloads
@@ -36,9 +36,6 @@ T = TypeVar("T", PingTarget, Result)
 
 Wait = Callable[[Callable[[], object], float], object]
 """Waits until a condition holds, or for so many seconds."""
-
-LOOK_S = 0.02
-"""Nothing signals that a ping's bytes were acknowledged, so look this often."""
 
 REPORT_S = 60.0
 """A long wait makes a new generation this often, so that a restarted server learns of it too."""
@@ -64,18 +61,15 @@ class Network:
         """It stays open after a test that found nodes cut off. They ping it until they are back."""
         self._host, self._is_testing = "", False
         self._found_at, self._best_health = math.inf, 0
-        self._unreached: list[PingTarget] = []
-        """The nodes that this one is cut off from."""
-        self._sees_fault = False
-        """Its own link or pings have failed. It cannot see a firewall that only lets nothing in."""
+        self._isolation: Isolation | None = None
 
     def note_success(self) -> None:
-        self._found_at, self._best_health, self._unreached = math.inf, 0, []
+        self._found_at, self._best_health, self._isolation = math.inf, 0, None
 
     def serve(self) -> None:
         """Call this every few seconds. The few pings of a test are best left alone."""
         if self._listener is not None and not self._is_testing:
-            drop_pings(self._listener)
+            ping.drop_pings(self._listener)
 
     def close(self) -> None:
         if self._listener is not None:
@@ -101,7 +95,7 @@ class Network:
                 self.note_success()
                 self.close()
                 return ""
-            self._note_unreached(generation.rank, partition, targets, results[generation.rank])
+            self._note_isolation(generation.rank, partition, targets, results[generation.rank])
             if not partition.is_awaited:
                 self._warn(partition.text)
                 return ""
@@ -115,39 +109,21 @@ class Network:
         return "the training network was being tested" if is_holding else ""
 
     def await_return(self, is_refused: Callable[[], bool]) -> None:
-        """Call this before new workers start. While the node is cut off, they would only pause the
-        others, and use up --max-restarts.
-        """
-        if not self._unreached or self._is_back():
-            return
-        limit_s = self._node.client.options.join_timeout_s
-        if self._sees_fault:
-            self._warn(f"new workers start when this node reaches the others, within {limit_s:g} s")
-        else:
-            limit_s /= 2  # Others that wait for this node give up after the whole time.
-            self._warn(
-                f"this node cannot see when the fault ends, and tries again in {limit_s:g} s"
-            )
-        deadline = time.monotonic() + limit_s
-        while time.monotonic() < deadline:
-            time.sleep(CHECK_S)
-            if is_refused() or self._is_back():
-                return
-        if fault := self._address().fault:  # Silence proves less: those nodes may be gone.
-            raise JoinTimeout(
-                f"on this node, {fault}, and it has waited {limit_s:g} s for that (join_timeout)",
-                "Check its cable and its switch port, and start this node again.",
-            )
+        """Call this before new workers start."""
+        if self._isolation is not None:
+            limit_s = self._node.client.options.join_timeout_s
+            self._isolation.await_end(limit_s, is_refused, self._warn)
 
-    def _note_unreached(
+    def _note_isolation(
         self, rank: int, partition: Partition, targets: list[PingTarget], own: Result
     ) -> None:
         """If a job has never trained and nobody reaches anybody, its settings are wrong."""
         kept = [targets[one] for one in partition.kept]
         may_end = any(one.has_state for one in kept) or not partition.is_widespread
         is_left_out = targets[rank].fault or (rank in partition.cut_off and may_end)
-        self._unreached = kept[:WATCHED_MAX] if is_left_out else []
-        self._sees_fault = bool(targets[rank].fault or {*own.errors.values()} - {REFUSED})
+        sees_fault = bool(targets[rank].fault or {*own.errors.values()} - {ping.REFUSED})
+        isolation = Isolation(kept[:WATCHED_MAX], sees_fault, self._address)
+        self._isolation = isolation if is_left_out else None
 
     def _time_waited(self, partition: Partition, results: list[Result]) -> float:
         """The ports of a switch return one by one, so the last ones get their time anew."""
@@ -182,7 +158,7 @@ class Network:
             return False
         size = len(partition.kept) + len(partition.cut_off)
         page = self._server.ask(Members(run=self._node.engine.run, offset=size))
-        self._wait(page.is_set, PING_S)
+        self._wait(page.is_set, ping.PING_S)
         others = page.value.members if isinstance(page.value, MemberPage) else []
         spares = sum(one.state == "standby" and not one.drained for one in others)
         return spares >= self._shortfall(partition)
@@ -197,9 +173,9 @@ class Network:
         if (targets := self._gather(generation, "listening", own)) is None:
             return None
         ranks = peers_of(generation.rank, len(targets)) if own.port else []
-        errors = _ping({one: targets[one] for one in ranks}, host, self._wait)
+        errors = ping.ping_all({one: targets[one] for one in ranks}, host, self._sleep)
         if all(one.has_connected for one in targets):  # A firewall may stop only the pings.
-            errors = {rank: error for rank, error in errors.items() if error == TOO_LARGE}
+            errors = {rank: error for rank, error in errors.items() if error == ping.TOO_LARGE}
         waited_s = max(0.0, time.monotonic() - self._found_at)
         results = self._gather(generation, "pinged", Result(errors, waited_s, self._best_health))
         return None if results is None else (targets, results)
@@ -213,8 +189,8 @@ class Network:
             self.close()
         with contextlib.suppress(OSError):
             if host:
-                self._listener, self._host = self._listener or listen(host), host
-                drop_pings(self._listener)
+                self._listener, self._host = self._listener or ping.listen(host), host
+                ping.drop_pings(self._listener)
                 return int(self._listener.getsockname()[1])
         return 0
 
@@ -228,31 +204,8 @@ class Network:
     def _must_stop(self, generation: Generation) -> bool:
         return bool(generation.ended or self._is_leaving())
 
-    def _is_back(self) -> bool:
-        """A refusal is an answer too. The others close their ports with their workers."""
-        host, fault = self._address()
-        if fault or not self._sees_fault:
-            return False
-        peers = dict(enumerate(one for one in self._unreached if one.port))
-        errors = _ping(peers, host, lambda _, seconds: time.sleep(seconds))
-        return not peers or any(errors.get(one, REFUSED) == REFUSED for one in peers)
+    def _sleep(self, seconds: float) -> None:
+        self._wait(lambda: False, seconds)
 
     def _warn(self, text: str) -> None:
         self._node.engine.log.log(logging.WARNING, "rdzv[%s] %s", self._node.engine.run, text)
-
-
-def _ping(peers: Mapping[int, PingTarget], own_host: str, wait: Wait) -> dict[int, str]:
-    """Return the errors. A link-local address needs the name of this node's interface."""
-    _, percent, interface = own_host.partition("%")
-    with contextlib.ExitStack() as stack:
-        pings = {
-            rank: stack.enter_context(
-                contextlib.closing(TcpPing(one.host + percent + interface, one.port))
-            )
-            for rank, one in peers.items()
-            if one.port
-        }
-        deadline = time.monotonic() + PING_S
-        while sum(not one.is_over() for one in pings.values()) and time.monotonic() < deadline:
-            wait(lambda: False, LOOK_S)
-    return {rank: one.error for rank, one in pings.items() if one.error}

@@ -5,15 +5,21 @@ import errno
 import fcntl
 import socket
 import termios
+import time
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from rdzv.engine import transport
+from rdzv.torch.inprocess.agent.partition import PingTarget
 
 PING_BYTES_MAX = 10_000
 """This fills a jumbo frame, and fits into the buffer of a connection that nobody has accepted."""
 
 PING_S = 3.0
 """It allows for one lost SYN, which the kernel resends after 1 s."""
+
+LOOK_S = 0.02
+"""Nothing signals that a ping's bytes were acknowledged, so look this often."""
 
 BACKLOG = 128
 """A test brings at most 24 pings, and older kernels allow no more than this."""
@@ -42,6 +48,25 @@ def drop_pings(listener: socket.socket) -> None:
     with contextlib.suppress(OSError):
         for _ in range(BACKLOG):
             listener.accept()[0].close()
+
+
+def ping_all(
+    peers: Mapping[int, PingTarget], own_host: str, sleep: Callable[[float], None]
+) -> dict[int, str]:
+    """Return the errors. A link-local address needs the name of this node's interface."""
+    _, percent, interface = own_host.partition("%")
+    with contextlib.ExitStack() as stack:
+        pings = {
+            rank: stack.enter_context(
+                contextlib.closing(TcpPing(one.host + percent + interface, one.port))
+            )
+            for rank, one in peers.items()
+            if one.port
+        }
+        deadline = time.monotonic() + PING_S
+        while sum(not one.is_over() for one in pings.values()) and time.monotonic() < deadline:
+            sleep(LOOK_S)
+    return {rank: one.error for rank, one in pings.items() if one.error}
 
 
 class TcpPing:

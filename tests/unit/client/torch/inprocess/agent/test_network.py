@@ -8,7 +8,7 @@ import pytest
 
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
-from rdzv.torch.inprocess.agent import network
+from rdzv.torch.inprocess.agent import isolation, network, ping
 from rdzv.torch.inprocess.agent.partition import PingTarget
 from rdzv.torch.inprocess.agent.ping import REFUSED, TOO_LARGE
 from rdzv.torch.inprocess.agent.retries import Retries
@@ -26,11 +26,13 @@ WORKING, DEAD = TrainingAddress("127.0.0.1"), TrainingAddress(fault="ib0 has no 
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "CHECK_S", 0.02)
+    monkeypatch.setattr(isolation, "CHECK_S", 0.02)
     monkeypatch.setattr(network, "CUT_OFF_S", 10 * TIMEOUT_S)
 
 
 def plug(host: Host, address: TrainingAddress) -> None:
-    vars(host.supervisor.network)["_address"] = lambda: address
+    held = vars(host.supervisor.network)
+    held["plugged"], held["_address"] = address, lambda: held["plugged"]
 
 
 def fail(hosts: Sequence[Host]) -> None:
@@ -118,7 +120,7 @@ def test_a_world_that_has_connected_refutes_a_ping_that_has_not(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, connects: bool, error: str
 ) -> None:
     monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
-    monkeypatch.setattr(network, "_ping", lambda peers, *_: dict.fromkeys(peers, error))
+    monkeypatch.setattr(ping, "ping_all", lambda peers, *_: dict.fromkeys(peers, error))
     hosts = a, _ = pair(cluster)
     fail(hosts)
     for host in hosts:
@@ -208,7 +210,8 @@ def test_the_others_keep_the_port_open_that_the_node_knows(
 ) -> None:
     broken, healthy = cut_off(cluster, monkeypatch)
     healthy.enters()
-    (known,) = broken.supervisor.network._unreached
+    assert broken.supervisor.network._isolation is not None
+    (known,) = broken.supervisor.network._isolation.unreached
     socket.create_connection((known.host, known.port), TIMEOUT_S).close()
 
 
@@ -226,11 +229,11 @@ def test_the_wait_of_a_node_without_a_link_ends_with_the_job_or_with_its_time(
 def test_a_node_whose_own_pings_pass_a_firewall_does_not_return_at_once(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def ping(peers: dict[int, PingTarget], *_: object) -> dict[int, str]:
+    def ping_all(peers: dict[int, PingTarget], *_: object) -> dict[int, str]:
         return {rank: "timed out" for rank, peer in peers.items() if peer.name == "b"}
 
     monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
-    monkeypatch.setattr(network, "_ping", ping)
+    monkeypatch.setattr(ping, "ping_all", ping_all)
     hosts = _, closed = pair(cluster)
     fail(hosts)
     for host in hosts:
