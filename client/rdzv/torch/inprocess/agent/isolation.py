@@ -12,6 +12,10 @@ from rdzv.interfaces import TrainingAddress
 from rdzv.torch.inprocess.agent import ping
 from rdzv.torch.inprocess.agent.partition import PingTarget
 from rdzv.torch.inprocess.patience import CHECK_S
+from rdzv_proto.messages import MemberPage
+
+ASK_S = 10.0
+"""Ask the server this often whether the others are still there. A whole rack may be asking."""
 
 
 class Isolation(NamedTuple):
@@ -21,10 +25,15 @@ class Isolation(NamedTuple):
     """Some of the nodes that have gone on without it."""
     sees_fault: bool
     """Its own link or pings have failed. It cannot see a firewall that only lets nothing in."""
+    found_at: float
     address: Callable[[], TrainingAddress]
 
     def await_end(
-        self, limit_s: float, is_refused: Callable[[], bool], warn: Callable[[str], None]
+        self,
+        limit_s: float,
+        is_refused: Callable[[], bool],
+        members: Callable[[], MemberPage | None],
+        warn: Callable[[str], None],
     ) -> None:
         """Return when new workers are worth a try. Raise if the node's own link stays dead."""
         if self._is_over():
@@ -34,16 +43,28 @@ class Isolation(NamedTuple):
         else:
             limit_s /= 2  # Others that wait for this node give up after the whole time.
             warn(f"this node cannot see when the fault ends, and tries again in {limit_s:g} s")
-        deadline = time.monotonic() + limit_s
+        deadline, ask_at = time.monotonic() + limit_s, 0.0
         while time.monotonic() < deadline:
             time.sleep(CHECK_S)
             if is_refused() or self._is_over():
                 return
-        if fault := self.address().fault:  # Silence proves less: those nodes may be gone.
+            if time.monotonic() >= ask_at and not self.address().fault:
+                ask_at = time.monotonic() + ASK_S
+                if self._have_left(members()):
+                    return
+        if fault := self.address().fault:  # Silence proves less: the fault may be theirs.
             raise JoinTimeout(
                 f"on this node, {fault}, and it has waited {limit_s:g} s for that (join_timeout)",
                 "Check its cable and its switch port, and start this node again.",
             )
+
+    def _have_left(self, page: MemberPage | None) -> bool:
+        """A machine that is gone never answers. Its replacement may have the same node id."""
+        if page is None or len(page.members) < page.total:
+            return False
+        age_ms = (time.monotonic() - self.found_at) * 1000
+        stayed = {one.node_id for one in page.members if one.incarnation_age_ms >= age_ms}
+        return stayed.isdisjoint(one.name for one in self.unreached)
 
     def _is_over(self) -> bool:
         """A refusal is an answer too. The others close their ports with their workers."""

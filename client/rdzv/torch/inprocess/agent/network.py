@@ -17,6 +17,7 @@ from rdzv.blocking import Generation
 from rdzv.torch.inprocess.agent import ping
 from rdzv.torch.inprocess.agent.endings import FailedError, RestartError
 from rdzv.torch.inprocess.agent.isolation import Isolation
+from rdzv.torch.inprocess.agent.outage import Outage
 from rdzv.torch.inprocess.agent.partition import (
     Partition,
     PingTarget,
@@ -60,11 +61,11 @@ class Network:
         self._listener: socket.socket | None = None
         """It stays open after a test that found nodes cut off. They ping it until they are back."""
         self._host, self._is_testing = "", False
-        self._found_at, self._best_health = math.inf, 0
+        self._outage = Outage()
         self._isolation: Isolation | None = None
 
     def note_success(self) -> None:
-        self._found_at, self._best_health, self._isolation = math.inf, 0, None
+        self._outage, self._isolation = Outage(), None
 
     def serve(self) -> None:
         """Call this every few seconds. The few pings of a test are best left alone."""
@@ -99,20 +100,20 @@ class Network:
             if not partition.is_awaited:
                 self._warn(partition.text)
                 return ""
-            waited_s = self._time_waited(partition, results)
+            waited_s = self._time_waited(partition, targets, results)
             if generation.rank in partition.cut_off and self._is_overdue(partition, waited_s):
                 raise self._ending(partition, targets)
             if not waited_s or time.monotonic() >= rejoin_at:
                 return partition.text  # A join also shows it in the status.
             self._wait(lambda: self._must_stop(generation), CHECK_S)
-        is_holding = self._found_at < math.inf and self._must_stop(generation)
+        is_holding = self._outage.has_begun and self._must_stop(generation)
         return "the training network was being tested" if is_holding else ""
 
     def await_return(self, is_refused: Callable[[], bool]) -> None:
         """Call this before new workers start."""
         if self._isolation is not None:
             limit_s = self._node.client.options.join_timeout_s
-            self._isolation.await_end(limit_s, is_refused, self._warn)
+            self._isolation.await_end(limit_s, is_refused, self._members, self._warn)
 
     def _note_isolation(
         self, rank: int, partition: Partition, targets: list[PingTarget], own: Result
@@ -122,19 +123,20 @@ class Network:
         may_end = any(one.has_state for one in kept) or not partition.is_widespread
         is_left_out = targets[rank].fault or (rank in partition.cut_off and may_end)
         sees_fault = bool(targets[rank].fault or {*own.errors.values()} - {ping.REFUSED})
-        isolation = Isolation(kept[:WATCHED_MAX], sees_fault, self._address)
+        isolation = Isolation(kept[:WATCHED_MAX], sees_fault, time.monotonic(), self._address)
         self._isolation = isolation if is_left_out else None
 
-    def _time_waited(self, partition: Partition, results: list[Result]) -> float:
-        """The ports of a switch return one by one, so the last ones get their time anew."""
-        health = len(partition.kept) + (not partition.is_widespread)
-        is_ebbing = health > max(one.best_health for one in results)
-        if is_ebbing or self._found_at == math.inf:
-            self._found_at, self._best_health = time.monotonic(), health
-            text = f"The job waits up to {self._patience_s(partition):g} s for the network"
-            is_short = self._shortfall(partition) and not partition.is_widespread
-            self._warn(f"{partition.text}. {text}{', unless it has spares' if is_short else ''}")
-        return 0.0 if is_ebbing else max(one.waited_s for one in results)
+    def _time_waited(
+        self, partition: Partition, targets: list[PingTarget], results: list[Result]
+    ) -> float:
+        """All nodes that are cut off go by the same figure, so that they give up together."""
+        extent = frozenset(targets[one].name for one in partition.cut_off), partition.is_widespread
+        if not self._outage.note(time.monotonic(), extent, self._longest_patience_s):
+            return max(results[one].waited_s for one in partition.cut_off)
+        text = f"The job waits up to {self._patience_s(partition):g} s for the network"
+        is_short = self._shortfall(partition) and not partition.is_widespread
+        self._warn(f"{partition.text}. {text}{', unless it has spares' if is_short else ''}")
+        return 0.0
 
     def _ending(self, partition: Partition, targets: list[PingTarget]) -> Exception:
         """At a job's start this must count as a failure, or it could repeat forever."""
@@ -145,7 +147,11 @@ class Network:
 
     def _patience_s(self, partition: Partition) -> float:
         is_needed = partition.is_widespread or self._shortfall(partition)
-        return max(CUT_OFF_S, self._node.client.options.join_timeout_s if is_needed else 0.0)
+        return self._longest_patience_s if is_needed else CUT_OFF_S
+
+    @property
+    def _longest_patience_s(self) -> float:
+        return max(CUT_OFF_S, self._node.client.options.join_timeout_s)
 
     def _shortfall(self, partition: Partition) -> int:
         return max(0, self._node.client.options.min_nodes - len(partition.kept))
@@ -167,6 +173,8 @@ class Network:
         self, generation: Generation, has_state: bool
     ) -> tuple[list[PingTarget], list[Result]] | None:
         """Return None if the nodes do not all meet."""
+        # Take the time first. If the server is slow, the test says nothing about a later time.
+        waited_s = self._outage.waited_s(time.monotonic())
         (host, fault), name = self._address(), self._node.client.options.node_id
         port, has_connected = self._listen(host), not self._pool.silent(Did.CONNECT, Did.RESTORE)
         own = PingTarget(name, has_state, host.partition("%")[0], port, fault, has_connected)
@@ -176,8 +184,7 @@ class Network:
         errors = ping.ping_all({one: targets[one] for one in ranks}, host, self._sleep)
         if all(one.has_connected for one in targets):  # A firewall may stop only the pings.
             errors = {rank: error for rank, error in errors.items() if error == ping.TOO_LARGE}
-        waited_s = max(0.0, time.monotonic() - self._found_at)
-        results = self._gather(generation, "pinged", Result(errors, waited_s, self._best_health))
+        results = self._gather(generation, "pinged", Result(errors, waited_s))
         return None if results is None else (targets, results)
 
     def _address(self) -> interfaces.TrainingAddress:
@@ -203,6 +210,11 @@ class Network:
 
     def _must_stop(self, generation: Generation) -> bool:
         return bool(generation.ended or self._is_leaving())
+
+    def _members(self) -> MemberPage | None:
+        reply = self._server.ask(Members(run=self._node.engine.run))
+        reply.wait(ping.PING_S)
+        return reply.value if isinstance(reply.value, MemberPage) else None
 
     def _sleep(self, seconds: float) -> None:
         self._wait(lambda: False, seconds)

@@ -26,9 +26,7 @@ class Result(NamedTuple):
     errors: dict[int, str]
     """Why it did not reach some of its peers, by their group rank."""
     waited_s: float = 0.0
-    """The time since a test has first found a node cut off that the job waits for."""
-    best_health: int = 0
-    """The most nodes that could go on together since then. One more if the fault was local."""
+    """How long the job had waited for the nodes that are cut off when this test began."""
 
 
 bounds.decoder(PingTarget)

@@ -33,9 +33,10 @@ TORN = -2
 UNSENDABLE = -3
 """The checkpoint has brought something that cannot be sent."""
 
-EXCHANGE_FORMAT = 9
-"""Raise this with any change to the collectives that begin a world, or to what they carry. Ranks
-that disagree on those abort each other. Only the first one, which compares this, never changes.
+EXCHANGE_FORMAT = 10
+"""Raise this with any change to the collectives that begin a world, to the agents' barriers, or to
+what they carry. Nodes that disagree on those abort or await each other. Only the first collective,
+which compares this, and the barrier before it never change.
 """
 
 

@@ -87,10 +87,26 @@ def test_the_last_port_of_a_switch_that_reboots_gets_its_own_time(cluster: Clust
     until(lambda: "separates b from a" in cluster.servers[0].log, TIMEOUT_S, "the server knows")
     for host in hosts:
         host.node.client.options = dataclasses.replace(host.node.client.options, join_timeout_s=1e6)
-        host.supervisor.network._found_at -= 10 * TIMEOUT_S
+        host.supervisor.network._outage._changed_at -= 10 * TIMEOUT_S
     plug(a, WORKING)
     stays(lambda: not (a.has_order or b.has_order), 0.5, "the job waits for b")
     plug(b, WORKING)
+    assert [host.enters().environment["WORLD_SIZE"] for host in hosts] == ["2", "2"]
+
+
+def test_a_test_that_the_server_has_held_up_throws_nobody_out(cluster: Cluster) -> None:
+    hosts = _, b = pair(cluster)
+    plug(b, DEAD)
+    fail_twice(hosts)
+    until(lambda: "separates b from a" in cluster.servers[0].log, TIMEOUT_S, "the server knows")
+
+    def last_look() -> TrainingAddress:
+        for host in hosts:
+            host.supervisor.network._outage._changed_at -= 10 * TIMEOUT_S
+        plug(b, WORKING)
+        return DEAD
+
+    vars(b.supervisor.network)["_address"] = last_look
     assert [host.enters().environment["WORLD_SIZE"] for host in hosts] == ["2", "2"]
 
 
@@ -244,6 +260,26 @@ def test_a_node_whose_own_pings_pass_a_firewall_does_not_return_at_once(
     looks = iter([False, True])
     closed.supervisor.network.await_return(looks.__next__)
     assert not [*looks]
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_node_stops_waiting_for_others_that_have_left_the_job(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_replaced: bool
+) -> None:
+    monkeypatch.setattr(isolation, "ASK_S", 0.0)
+    broken, healthy = cut_off(cluster, monkeypatch)
+    healthy.enters()
+    monkeypatch.setattr(ping, "ping_all", lambda peers, *_: dict.fromkeys(peers, "timed out"))
+    plug(broken, WORKING)
+    looks = iter([False, False, True])
+    broken.supervisor.network.await_return(looks.__next__)
+    assert not [*looks]
+    healthy.supervisor.close()
+    healthy.node.close("drained", "", None, TIMEOUT_S)
+    if is_replaced:
+        Host(cluster, "b")
+        until(lambda: "node_superseded" in cluster.servers[0].log, TIMEOUT_S, "it has the id")
+    broken.supervisor.network.await_return(iter([False]).__next__)
 
 
 def test_a_link_that_the_job_may_not_need_delays_nothing(cluster: Cluster) -> None:

@@ -1,5 +1,7 @@
-"""Builds that begin a world with different collectives must have different format numbers."""
+"""Builds that begin a world with different collectives or barriers need different format numbers."""
 
+import re
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -7,6 +9,9 @@ import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
+from rdzv.torch.inprocess import agent
+from rdzv.torch.inprocess.agent.partition import PingTarget, Result
+from rdzv.torch.inprocess.agent.shapes import NodeShape
 from rdzv.torch.inprocess.checks import resuming
 from rdzv.torch.inprocess.checks.builds import Build
 from rdzv.torch.inprocess.checks.origin import Origin
@@ -87,6 +92,21 @@ FORMATS[9] = FORMATS[8] | {
         ["0.weight", "0.bias"],
     ),
 }
+FORMATS[10] = FORMATS[9] | {
+    "barriers of the agents": "complete entered last-step listening pinged ranks stopped",
+    "fields of the agents": [
+        "role workers survivor broke trained busy late new",
+        "name has_state host port fault has_connected",
+        "errors waited_s",
+    ],
+}
+
+
+def barriers_of_agents() -> str:
+    """A node that does not know one of them would leave the others waiting there."""
+    folder = Path(agent.__file__).parent
+    source = "".join(one.read_text() for one in folder.glob("*.py"))
+    return " ".join(sorted(re.findall(r'\(generation, "([a-z-]+)"', source)))
 
 
 class Survivor(Courier):
@@ -139,6 +159,8 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
         "iteration of a stage": gate.OPTIMIZERS_MAX,
         "parameters": packing.unpack(parts.capture().weights[-2], {}, to_gpu=False),
         "caches": packing.unpack(parts.capture().weights[-1], {}, to_gpu=False),
+        "barriers of the agents": barriers_of_agents(),
+        "fields of the agents": [" ".join(one._fields) for one in (NodeShape, PingTarget, Result)],
     } == FORMATS[exchange.EXCHANGE_FORMAT]
 
 
