@@ -19,6 +19,7 @@ from rdzv.torch.inprocess.agent.endings import FailedError, RestartError
 from rdzv.torch.inprocess.agent.isolation import Isolation
 from rdzv.torch.inprocess.agent.outage import Outage
 from rdzv.torch.inprocess.agent.partition import (
+    Needs,
     Partition,
     PingTarget,
     Result,
@@ -59,7 +60,7 @@ class Network:
         self._node, self._pool, self._server = node, pool, server
         self._wait, self._is_leaving = wait, is_leaving
         self._listener: socket.socket | None = None
-        """It stays open after a test that found nodes cut off. They ping it until they are back."""
+        """It stays open after a test. A node that is cut off pings it until it is back."""
         self._host, self._is_testing = "", False
         self._outage = Outage()
         self._isolation: Isolation | None = None
@@ -92,16 +93,17 @@ class Network:
         rejoin_at = time.monotonic() + REPORT_S
         while (tested := self._test(generation, has_state)) is not None:
             targets, results = tested
-            if (partition := find_partition(targets, results)) is None:
+            if (partition := find_partition(targets, results, self._needs)) is None:
                 self.note_success()
-                self.close()
                 return ""
             self._note_isolation(generation.rank, partition, targets, results[generation.rank])
             if not partition.is_awaited:
                 self._warn(partition.text)
                 return ""
             waited_s = self._time_waited(partition, targets, results)
-            if generation.rank in partition.cut_off and self._is_overdue(partition, waited_s):
+            if generation.rank in partition.cut_off and self._is_overdue(
+                partition, targets, waited_s
+            ):
                 raise self._ending(partition, targets)
             if not waited_s or time.monotonic() >= rejoin_at:
                 return partition.text  # A join also shows it in the status.
@@ -120,7 +122,7 @@ class Network:
     ) -> None:
         """If a job has never trained and nobody reaches anybody, its settings are wrong."""
         kept = [targets[one] for one in partition.kept]
-        may_end = any(one.has_state for one in kept) or not partition.is_widespread
+        may_end = any(one.has_state for one in kept) or partition.is_awaited
         is_left_out = targets[rank].fault or (rank in partition.cut_off and may_end)
         sees_fault = bool(targets[rank].fault or {*own.errors.values()} - {ping.REFUSED})
         isolation = Isolation(kept[:WATCHED_MAX], sees_fault, time.monotonic(), self._address)
@@ -134,7 +136,7 @@ class Network:
         if not self._outage.note(time.monotonic(), extent, self._longest_patience_s):
             return max(results[one].waited_s for one in partition.cut_off)
         text = f"The job waits up to {self._patience_s(partition):g} s for the network"
-        is_short = self._shortfall(partition) and not partition.is_widespread
+        is_short = partition.is_needed and not partition.is_widespread
         self._warn(f"{partition.text}. {text}{', unless it has spares' if is_short else ''}")
         return 0.0
 
@@ -146,28 +148,27 @@ class Network:
         return FailedError(partition.text)
 
     def _patience_s(self, partition: Partition) -> float:
-        is_needed = partition.is_widespread or self._shortfall(partition)
-        return self._longest_patience_s if is_needed else CUT_OFF_S
+        return self._longest_patience_s if partition.is_needed else CUT_OFF_S
 
     @property
     def _longest_patience_s(self) -> float:
         return max(CUT_OFF_S, self._node.client.options.join_timeout_s)
 
-    def _shortfall(self, partition: Partition) -> int:
-        return max(0, self._node.client.options.min_nodes - len(partition.kept))
+    @property
+    def _needs(self) -> Needs:
+        return Needs(self._node.client.options.min_nodes, self._node.client.options.node_unit)
 
-    def _is_overdue(self, partition: Partition, waited_s: float) -> bool:
+    def _is_overdue(self, partition: Partition, targets: list[PingTarget], waited_s: float) -> bool:
         """If the others could only wait for these nodes, giving up would just risk their shards."""
         if waited_s >= self._patience_s(partition):
             return True
         if waited_s < CUT_OFF_S or partition.is_widespread:
             return False
-        size = len(partition.kept) + len(partition.cut_off)
-        page = self._server.ask(Members(run=self._node.engine.run, offset=size))
+        page = self._server.ask(Members(run=self._node.engine.run, offset=len(targets)))
         self._wait(page.is_set, ping.PING_S)
         others = page.value.members if isinstance(page.value, MemberPage) else []
-        spares = sum(one.state == "standby" and not one.drained for one in others)
-        return spares >= self._shortfall(partition)
+        spares = [one.domain for one in others if one.state == "standby" and not one.drained]
+        return self._needs.are_met_by(spares + [targets[one].domain for one in partition.kept])
 
     def _test(
         self, generation: Generation, has_state: bool
@@ -175,9 +176,12 @@ class Network:
         """Return None if the nodes do not all meet."""
         # Take the time first. If the server is slow, the test says nothing about a later time.
         waited_s = self._outage.waited_s(time.monotonic())
-        (host, fault), name = self._address(), self._node.client.options.node_id
+        (host, fault), options = self._address(), self._node.client.options
         port, has_connected = self._listen(host), not self._pool.silent(Did.CONNECT, Did.RESTORE)
-        own = PingTarget(name, has_state, host.partition("%")[0], port, fault, has_connected)
+        own = PingTarget(
+            options.node_id, has_state, host.partition("%")[0], port, fault, has_connected,
+            options.domain,
+        )  # fmt: skip
         if (targets := self._gather(generation, "listening", own)) is None:
             return None
         ranks = peers_of(generation.rank, len(targets)) if own.port else []

@@ -1,5 +1,7 @@
 """Decides from a test of the training network which nodes are cut off. It does no I/O."""
 
+from collections import Counter
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from rdzv.torch.inprocess.agent.shapes import names_of
@@ -18,6 +20,7 @@ class PingTarget(NamedTuple):
     """What it knows to be wrong with its own interface."""
     has_connected: bool = False
     """Its workers reached the others in the last world that they tried."""
+    domain: str = ""
 
 
 class Result(NamedTuple):
@@ -33,6 +36,18 @@ bounds.decoder(PingTarget)
 bounds.decoder(Result)
 
 
+class Needs(NamedTuple):
+    """What a world of the job must have."""
+
+    min_nodes: int = 1
+    node_unit: int = 1
+
+    def are_met_by(self, domains: Iterable[str]) -> bool:
+        """Give the domain of each node. Only whole segments within one domain get ranks."""
+        counts = Counter(domains).values()
+        return sum(count - count % self.node_unit for count in counts) >= self.min_nodes
+
+
 class Partition(NamedTuple):
     """The group ranks of the nodes that can go on together, and of the rest."""
 
@@ -43,6 +58,8 @@ class Partition(NamedTuple):
     """Most nodes are cut off, or all know of a fault. Then it is not theirs, and may soon end."""
     is_awaited: bool
     """The job waits for those nodes. A running one does not wait for newcomers."""
+    is_needed: bool
+    """It waits long, because it has a state to lose, and the rest could hardly go on."""
 
 
 def peers_of(rank: int, size: int) -> list[int]:
@@ -53,12 +70,18 @@ def peers_of(rank: int, size: int) -> list[int]:
     return sorted({(rank + sign * one) % size for one in distances for sign in (1, -1)})
 
 
-def find_partition(targets: list[PingTarget], results: list[Result]) -> Partition | None:
+def find_partition(
+    targets: list[PingTarget], results: list[Result], needs: Needs
+) -> Partition | None:
     """Keep the largest group that has the state. Of equal ones, keep that with the lowest rank."""
+
+    def is_enough(group: list[int]) -> bool:
+        return needs.are_met_by(targets[rank].domain for rank in group)
 
     def worth(group: list[int]) -> tuple[bool, int, bool]:
         has_state = any(targets[rank].has_state for rank in group)
-        return has_state, len(group), not targets[group[0]].fault
+        has_link = not targets[group[0]].fault  # Without one, no other node could ever join it.
+        return has_state and (has_link or is_enough(group)), len(group), has_link
 
     kept = max(_groups(targets, results), key=worth)
     if not (cut_off := sorted(set(range(len(targets))) - set(kept))):
@@ -66,10 +89,14 @@ def find_partition(targets: list[PingTarget], results: list[Result]) -> Partitio
     sides = [names_of([targets[rank].name for rank in side]) for side in (cut_off, kept)]
     text = "the training network separates {} from {}".format(*sides)
     is_widespread = len(cut_off) > len(kept) or all(one.fault for one in targets)
-    is_start = not any(one.has_state for one in targets)
-    is_awaited = not is_widespread if is_start else any(targets[one].has_state for one in cut_off)
+    if any(one.has_state for one in targets):
+        is_awaited = any(targets[one].has_state for one in cut_off)
+        is_needed = is_widespread or not is_enough(kept)
+    else:  # Unless a few nodes stand out, the job's settings are wrong.
+        stand_out = len(cut_off) < len(kept) or all(targets[one].fault for one in cut_off)
+        is_awaited, is_needed = stand_out and not is_widespread, False
     evidence = _evidence(targets, results, {*kept})
-    return Partition(kept, cut_off, f"{text}: {evidence}", is_widespread, is_awaited)
+    return Partition(kept, cut_off, f"{text}: {evidence}", is_widespread, is_awaited, is_needed)
 
 
 def _groups(targets: list[PingTarget], results: list[Result]) -> list[list[int]]:

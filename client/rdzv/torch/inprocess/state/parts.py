@@ -204,6 +204,17 @@ class Parts:
         both = ((one.state_dict(), unwrap(one).state_dict()) for one in self._outer)
         return any(list(outer) != list(inner) for outer, inner in both)
 
+    def may_carry(self, inner: torch.optim.Optimizer) -> bool:
+        """Return False if this one, which steps inside another, has state that nobody sends.
+
+        SAM inherits torch's `state_dict`, which knows nothing of its base optimizer.
+        """
+        inherited = torch.optim.Optimizer.state_dict
+        return not inner.state or any(
+            type(one).state_dict is not inherited or one.state is inner.state
+            for one in (*self._outer, *self.optimizers)
+        )
+
     def steps_taken(self) -> float:
         """Read the optimizers' own count. State without a count shows at least one step."""
         states = (next(iter(one.state.values()), None) for one in self.optimizers)

@@ -215,6 +215,8 @@ class StepGate:
                     self._hooks.callback(vars(scaler).pop, "update", None)
 
     def _hook_into(self, optimizer: torch.optim.Optimizer) -> None:
+        if self._before in optimizer._optimizer_step_pre_hooks.values():
+            return  # A wrapper may share the hooks of its inner optimizer.
         self._hooks.enter_context(optimizer.register_step_pre_hook(self._call_closure))
         self._hooks.enter_context(optimizer.register_step_pre_hook(self._before))
         hook = self._hooks.enter_context(optimizer.register_step_post_hook(self._after))
@@ -362,9 +364,8 @@ class StepGate:
             if not self._link.counts_steps:  # Only a step shows that the body has loaded its state.
                 run_deferred_handlers()
         elif optimizer in parts.optimizers:
-            if self._before not in optimizer._optimizer_step_pre_hooks.values():
-                self._hook_into(optimizer)  # The script has reset it with `__init__`.
-        elif not (self._depth or name in self._reported):
+            self._hook_into(optimizer)  # The script may have reset it with `__init__`.
+        elif name not in self._reported and not (self._depth and parts.may_carry(optimizer)):
             trained = {one for group in optimizer.param_groups for one in group["params"]}
             inner = getattr(optimizer, "optimizer", None)
             if inner in parts.optimizers:

@@ -231,6 +231,16 @@ def test_the_others_keep_the_port_open_that_the_node_knows(
     socket.create_connection((known.host, known.port), TIMEOUT_S).close()
 
 
+def test_a_test_that_passes_closes_no_port_because_a_refusal_means_that_a_node_is_back(
+    cluster: Cluster,
+) -> None:
+    hosts = pair(cluster)
+    fail_twice(hosts)
+    for host in hosts:
+        host.enters()
+        assert host.supervisor.network._listener is not None
+
+
 def test_the_wait_of_a_node_without_a_link_ends_with_the_job_or_with_its_time(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

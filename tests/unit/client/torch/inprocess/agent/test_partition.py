@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rdzv.torch.inprocess.agent.partition import (
+    Needs,
     Partition,
     PingTarget,
     Result,
@@ -23,6 +24,7 @@ def judge(
     *,
     new: Collection[int] = (),
     dead: Collection[int] = (),
+    min_nodes: int = 1,
 ) -> Partition | None:
     targets = [
         PingTarget(f"n{rank}", rank not in new, f"10.0.0.{rank}", 1, "no link" * (rank in dead))
@@ -32,7 +34,7 @@ def judge(
         Result({peer: "timed out" for peer in peers_of(rank, size) if fails(rank, peer)})
         for rank in range(size)
     ]
-    return find_partition(targets, results)
+    return find_partition(targets, results, Needs(min_nodes))
 
 
 def cut_off(partition: Partition | None) -> list[int]:
@@ -69,6 +71,7 @@ def test_a_node_that_only_accepts_no_connections_is_left_out_and_named() -> None
         "the training network separates n0 from n1, n2: n1 did not reach 10.0.0.0 (timed out)",
         False,
         True,
+        False,
     )
 
 
@@ -79,10 +82,10 @@ def test_one_broken_pair_blames_neither() -> None:
 def test_of_two_nodes_the_first_stays_unless_it_knows_of_a_fault() -> None:
     assert cut_off(judge(2, lambda *_: True)) == [1]
     text = "the training network separates n0 from n1: on n0, no link"
-    assert judge(2, lambda *_: False, dead={0}) == ([1], [0], text, False, True)
+    assert judge(2, lambda *_: False, dead={0}) == ([1], [0], text, False, True, False)
 
 
-def test_the_only_node_with_the_state_stays_however_broken_it_is() -> None:
+def test_the_only_node_with_the_state_stays_without_a_link_if_it_can_train_alone() -> None:
     assert cut_off(judge(3, lambda *pair: 2 in pair, new={0, 1}, dead={2})) == [0, 1]
 
 
@@ -103,3 +106,33 @@ def test_a_job_waits_for_its_state_and_at_its_start_for_a_few_nodes(
     partition = judge(3, lambda *pair: not broken.isdisjoint(pair), new=new)
     assert partition is not None
     assert partition.is_awaited is is_awaited
+
+
+def test_the_only_node_with_the_state_has_a_deadline_if_it_needs_others_and_has_no_link() -> None:
+    partition = judge(2, lambda *_: False, new={1}, dead={0}, min_nodes=2)
+    assert partition is not None
+    assert (partition.cut_off, partition.is_awaited, partition.is_needed) == ([0], True, True)
+
+
+@given(st.integers(2, 6), st.data())
+def test_a_job_that_has_never_trained_never_waits_long(size: int, data: st.DataObject) -> None:
+    broken = data.draw(st.sets(st.integers(0, size - 1), min_size=1))
+    partition = judge(size, lambda *two: not broken.isdisjoint(two), new=range(6), min_nodes=size)
+    assert partition is not None
+    assert not partition.is_needed
+
+
+@pytest.mark.parametrize(("dead", "is_awaited"), [(set(), False), ({1}, True)])
+def test_two_new_nodes_that_miss_each_other_have_wrong_settings_unless_one_has_no_link(
+    dead: set[int], is_awaited: bool
+) -> None:
+    partition = judge(2, lambda *_: True, new={0, 1}, dead=dead)
+    assert partition is not None
+    assert partition.is_awaited is is_awaited
+
+
+@pytest.mark.parametrize(
+    ("domains", "is_enough"), [("aaaa", True), ("aabb", True), ("aaab", False), ("aaa", False)]
+)
+def test_only_whole_segments_count_toward_the_minimum(domains: str, is_enough: bool) -> None:
+    assert Needs(min_nodes=3, node_unit=2).are_met_by(domains) is is_enough

@@ -96,7 +96,7 @@ FORMATS[10] = FORMATS[9] | {
     "barriers of the agents": "complete entered last-step listening pinged ranks stopped",
     "fields of the agents": [
         "role workers survivor broke trained busy late new",
-        "name has_state host port fault has_connected",
+        "name has_state host port fault has_connected domain",
         "errors waited_s",
     ],
 }

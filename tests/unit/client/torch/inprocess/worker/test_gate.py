@@ -274,3 +274,46 @@ def test_an_optimizer_that_has_yet_to_begin_does_not_hold_a_stage_back(
         one.model(torch.eye(2)).exp().sum().backward()
         one.optimizers[0].step()
     assert one.gate.roll_back() == alone
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+@pytest.mark.parametrize("shares_state", [False, True])
+def test_an_inner_optimizer_whose_state_nobody_sends_is_named(
+    one: Guarded, caplog: pytest.LogCaptureFixture, momentum: float, shares_state: bool
+) -> None:
+    class Sam(torch.optim.Optimizer):
+        def __init__(self) -> None:
+            super().__init__(one.model.parameters(), {})
+            self.base = torch.optim.SGD(self.param_groups, momentum=momentum)
+            if shares_state:
+                self.state = self.base.state
+
+        def step(self, closure: Any = None) -> Any:
+            self.base.step()
+
+    one.gate.guard(Parts((one.model, sam := Sam())))
+    for _ in range(2):
+        sum(weight.sum() for weight in one.model.parameters()).backward()
+        sam.step()
+    is_named = "this SGD updates the model, but was not passed" in caplog.text
+    assert is_named is (bool(momentum) and not shares_state)
+
+
+def test_a_wrapper_that_shares_the_hooks_of_its_optimizer_does_not_double_them(
+    one: Guarded,
+) -> None:
+    inner = one.optimizers[0]
+
+    class Forwarding(torch.optim.Optimizer):
+        def __init__(self) -> None:
+            self.param_groups = inner.param_groups
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(inner, name)
+
+    one.gate.guard(Parts((one.model, Forwarding(), *one.optimizers)))
+    one.step()
+    one.shut()
+    with pytest.raises(WorldEnded):
+        one.step()
+    assert one.gate.roll_back() == 2
