@@ -73,13 +73,19 @@ def plain(reason: str) -> str:
     return re.sub(" was drained(?! by )", " left", _FOR_PROGRAMS.sub("", reason))
 
 
+def network_fault(entry: HistoryEntry | None) -> str:
+    """Name the nodes that the agents have found cut off, if that caused this change."""
+    cut = None if entry is None else _CUT_OFF.search(entry.reason)
+    return f"the network cut off {plain(cut[1])}" if cut else ""
+
+
 def headline(entry: HistoryEntry) -> str:
     """Give the cause in a few words."""
     if entry.code == Reason.NODES_ADDED.code and (entry.added or entry.node):
         others = " and others" if len(entry.added) > 1 else ""
         return f"{entry.added[0] if entry.added else entry.node}{others} joined"
-    if cut := _CUT_OFF.search(entry.reason):
-        return f"the network cut off {plain(cut[1])}"
+    if cut := network_fault(entry):
+        return cut
     if entry.code == Reason.REGROUPED.code and "a collective of " in entry.reason:
         return f"a collective failed on {entry.node}"
     if entry.event in ("start", "restart") and entry.code in _HEADLINES:

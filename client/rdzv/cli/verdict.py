@@ -54,6 +54,7 @@ _UNNAMED = {
     Reason.TOO_FEW_NODES: "too few nodes have joined",
     Reason.LAST_CALL: "it waits a little for more nodes",
 }
+_CONNECTING = (Reason.NEWCOMERS_CONNECTING, Reason.WORLDS_FAIL)
 _NUMBERED = re.compile(r"(.*?)([0-9]{1,9})([^0-9]*)")
 
 
@@ -93,6 +94,8 @@ def judge(run: msg.RunStatus) -> Verdict:
     age = show.duration(max(age_ms, 1_000))
     if active:
         since, nodes, cause = f"for {age}", _nodes(run), _cause(run, reason)
+        if reason in _CONNECTING and (fault := history.network_fault(found.change)):
+            cause += f", after {fault}"
         troubled = reason not in (Reason.RUNNING, None) or run.phase != "live"
         troubled &= age_ms >= PATIENCE_MS.get(state, 0)
         group = "trouble" if troubled or (found.refused and found.missing) else "running"

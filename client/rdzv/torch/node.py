@@ -71,6 +71,8 @@ class Node:
         self.engine = client._engine
         self.local_addr = local_addr
         self.server_store = client.options.worker_store == "server"
+        self.has_trained = False
+        """Elastic workers of this node have been part of a world that came up."""
         self.ended = False
         self._port: ReservedPort | None = None
         self._next_port: ReservedPort | None = None

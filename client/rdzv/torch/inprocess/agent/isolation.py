@@ -25,7 +25,6 @@ class Isolation(NamedTuple):
     """Some of the nodes that have gone on without it."""
     sees_fault: bool
     """Its own link or pings have failed. It cannot see a firewall that only lets nothing in."""
-    found_at: float
     address: Callable[[], TrainingAddress]
 
     def await_end(
@@ -59,12 +58,10 @@ class Isolation(NamedTuple):
             )
 
     def _have_left(self, page: MemberPage | None) -> bool:
-        """A machine that is gone never answers. Its replacement may have the same node id."""
+        """A machine that is gone never answers."""
         if page is None or len(page.members) < page.total:
             return False
-        age_ms = (time.monotonic() - self.found_at) * 1000
-        stayed = {one.node_id for one in page.members if one.incarnation_age_ms >= age_ms}
-        return stayed.isdisjoint(one.name for one in self.unreached)
+        return {one.node_id for one in page.members}.isdisjoint(one.name for one in self.unreached)
 
     def _is_over(self) -> bool:
         """A refusal is an answer too. The others close their ports with their workers."""

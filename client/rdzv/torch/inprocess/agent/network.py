@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+import msgspec
+
 from rdzv import interfaces
 from rdzv.blocking import Generation
 from rdzv.torch.inprocess.agent import ping
@@ -42,6 +44,11 @@ Wait = Callable[[Callable[[], object], float], object]
 REPORT_S = 60.0
 """A long wait makes a new generation this often, so that a restarted server learns of it too."""
 
+FLAPPING_WORLDS = 4
+"""After so many failed worlds, a port that returns would only fail again. This leaves one more test
+before all workers give up.
+"""
+
 WATCHED_MAX = 8
 """A node that was cut off waits for any of this many others. Some may leave the job meanwhile."""
 
@@ -66,6 +73,10 @@ class Network:
         self._isolation: Isolation | None = None
 
     def note_success(self) -> None:
+        self._node.has_trained = True
+        self._forget_fault()
+
+    def _forget_fault(self) -> None:
         self._outage, self._isolation = Outage(), None
 
     def serve(self) -> None:
@@ -78,32 +89,33 @@ class Network:
             self._listener.close()
             self._listener = None
 
-    def check(self, generation: Generation, *, has_state: bool) -> str:
+    def check(self, generation: Generation, failures: int, *, has_state: bool) -> str:
         """Wait while the job needs a node that is cut off. Raise if this one must give up for that.
 
-        Return a reason to join again, or nothing if the workers should try this world.
+        Return a reason to join again, or nothing if the workers should try this world. `failures`
+        counts the worlds in a row that have failed.
         """
         self._is_testing = True
         try:
-            return self._await_network(generation, has_state)
+            return self._await_network(generation, has_state, failures >= FLAPPING_WORLDS)
         finally:
             self._is_testing = False
 
-    def _await_network(self, generation: Generation, has_state: bool) -> str:
+    def _await_network(self, generation: Generation, has_state: bool, flaps: bool) -> str:
         rejoin_at = time.monotonic() + REPORT_S
         while (tested := self._test(generation, has_state)) is not None:
             targets, results = tested
             if (partition := find_partition(targets, results, self._needs)) is None:
-                self.note_success()
+                self._forget_fault()
                 return ""
             self._note_isolation(generation.rank, partition, targets, results[generation.rank])
             if not partition.is_awaited:
                 self._warn(partition.text)
                 return ""
             waited_s = self._time_waited(partition, targets, results)
-            if generation.rank in partition.cut_off and self._is_overdue(
-                partition, targets, waited_s
-            ):
+            spent_s = max(waited_s, CUT_OFF_S) if flaps else waited_s
+            is_cut_off = generation.rank in partition.cut_off
+            if is_cut_off and self._is_overdue(partition, targets, spent_s):
                 raise self._ending(partition, targets)
             if not waited_s or time.monotonic() >= rejoin_at:
                 return partition.text  # A join also shows it in the status.
@@ -125,7 +137,7 @@ class Network:
         may_end = any(one.has_state for one in kept) or partition.is_awaited
         is_left_out = targets[rank].fault or (rank in partition.cut_off and may_end)
         sees_fault = bool(targets[rank].fault or {*own.errors.values()} - {ping.REFUSED})
-        isolation = Isolation(kept[:WATCHED_MAX], sees_fault, time.monotonic(), self._address)
+        isolation = Isolation(kept[:WATCHED_MAX], sees_fault, self._address)
         self._isolation = isolation if is_left_out else None
 
     def _time_waited(
@@ -180,9 +192,9 @@ class Network:
         port, has_connected = self._listen(host), not self._pool.silent(Did.CONNECT, Did.RESTORE)
         own = PingTarget(
             options.node_id, has_state, host.partition("%")[0], port, fault, has_connected,
-            options.domain,
+            options.domain, self._node.has_trained,
         )  # fmt: skip
-        if (targets := self._gather(generation, "listening", own)) is None:
+        if (targets := self._gather(generation, "addresses", own)) is None:
             return None
         ranks = peers_of(generation.rank, len(targets)) if own.port else []
         errors = ping.ping_all({one: targets[one] for one in ranks}, host, self._sleep)
@@ -210,7 +222,10 @@ class Network:
             return None
         meeting = self._server.meet(generation, name, own)
         self._wait(lambda: meeting.is_set() or self._must_stop(generation), math.inf)
-        return payloads(meeting.value, type(own)) if isinstance(meeting.value, Released) else None
+        if isinstance(meeting.value, Released):
+            with contextlib.suppress(msgspec.ValidationError):  # A node has another format.
+                return payloads(meeting.value, type(own))
+        return None
 
     def _must_stop(self, generation: Generation) -> bool:
         return bool(generation.ended or self._is_leaving())

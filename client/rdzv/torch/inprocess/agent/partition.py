@@ -21,6 +21,8 @@ class PingTarget(NamedTuple):
     has_connected: bool = False
     """Its workers reached the others in the last world that they tried."""
     domain: str = ""
+    has_trained: bool = False
+    """These or earlier workers of the node have, so its settings are right."""
 
 
 class Result(NamedTuple):
@@ -55,11 +57,13 @@ class Partition(NamedTuple):
     cut_off: list[int]
     text: str
     is_widespread: bool
-    """Most nodes are cut off, or all know of a fault. Then it is not theirs, and may soon end."""
+    """Most nodes are cut off, or all of several with the state, or all know of a fault. Then it is
+    not theirs, and may soon end.
+    """
     is_awaited: bool
     """The job waits for those nodes. A running one does not wait for newcomers."""
     is_needed: bool
-    """It waits long, because it has a state to lose, and the rest could hardly go on."""
+    """It waits long, because it has trained before, and the rest could hardly go on."""
 
 
 def peers_of(rank: int, size: int) -> list[int]:
@@ -89,8 +93,10 @@ def find_partition(
     sides = [names_of([targets[rank].name for rank in side]) for side in (cut_off, kept)]
     text = "the training network separates {} from {}".format(*sides)
     is_widespread = len(cut_off) > len(kept) or all(one.fault for one in targets)
-    if any(one.has_state for one in targets):
-        is_awaited = any(targets[one].has_state for one in cut_off)
+    holders = {rank for rank, one in enumerate(targets) if one.has_state}
+    is_widespread |= len(holders) > 1 and holders.isdisjoint(kept)
+    if awaited := holders or {rank for rank, one in enumerate(targets) if one.has_trained}:
+        is_awaited = not awaited.isdisjoint(cut_off)
         is_needed = is_widespread or not is_enough(kept)
     else:  # Unless a few nodes stand out, the job's settings are wrong.
         stand_out = len(cut_off) < len(kept) or all(targets[one].fault for one in cut_off)

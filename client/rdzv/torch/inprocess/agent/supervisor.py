@@ -496,11 +496,11 @@ class Supervisor:
 
     def _pace(self, generation: Generation, shapes: list[NodeShape]) -> str:
         """Give up or wait, if the last worlds have failed. Return a reason to skip this one."""
-        is_due = self._retries.suspects_network(shapes)
-        if is_due and (reason := self.network.check(generation, has_state=not self._new)):
+        is_due, count = self._retries.suspects_network(shapes), self._retries.count
+        if is_due and (reason := self.network.check(generation, count, has_state=not self._new)):
             return reason
         is_suspect = self._new and self._newcomers
-        if is_suspect and self._retries.count and any(node.late for node in shapes):
+        if is_suspect and count and any(node.late for node in shapes):
             self._pool.kill()  # Each further try would hold up the others for as long.
             raise FailedError(UNREACHABLE)
         delay_s = self._retries.delay_s(shapes)

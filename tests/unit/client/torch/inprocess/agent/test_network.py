@@ -3,9 +3,11 @@
 import dataclasses
 import socket
 from collections.abc import Sequence
+from typing import Any
 
 import pytest
 
+from rdzv.blocking import Generation
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
 from rdzv.torch.inprocess.agent import isolation, network, ping
@@ -33,6 +35,10 @@ def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
 def plug(host: Host, address: TrainingAddress) -> None:
     held = vars(host.supervisor.network)
     held["plugged"], held["_address"] = address, lambda: held["plugged"]
+
+
+def status(cluster: Cluster) -> str:
+    return " ".join(cluster.servers[0].rdzv("status", "job").stdout.split())
 
 
 def fail(hosts: Sequence[Host]) -> None:
@@ -74,6 +80,7 @@ def test_a_network_that_returns_in_time_costs_no_restart_and_no_try(cluster: Clu
     fail_twice(hosts)
     until(lambda: "separates b from a" in cluster.servers[0].log, TIMEOUT_S, "the server knows")
     stays(lambda: not (a.has_order or b.has_order), 0.3, "no world is tried in vain")
+    until(lambda: "after the network cut off b" in status(cluster), TIMEOUT_S, "it is named")
     plug(b, WORKING)
     orders = [host.enters() for host in hosts]
     assert [(one.environment["WORLD_SIZE"], one.retries) for one in orders] == [("2", 2)] * 2
@@ -272,9 +279,8 @@ def test_a_node_whose_own_pings_pass_a_firewall_does_not_return_at_once(
     assert not [*looks]
 
 
-@pytest.mark.parametrize("is_replaced", [False, True])
 def test_a_node_stops_waiting_for_others_that_have_left_the_job(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_replaced: bool
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(isolation, "ASK_S", 0.0)
     broken, healthy = cut_off(cluster, monkeypatch)
@@ -286,10 +292,31 @@ def test_a_node_stops_waiting_for_others_that_have_left_the_job(
     assert not [*looks]
     healthy.supervisor.close()
     healthy.node.close("drained", "", None, TIMEOUT_S)
-    if is_replaced:
-        Host(cluster, "b")
-        until(lambda: "node_superseded" in cluster.servers[0].log, TIMEOUT_S, "it has the id")
     broken.supervisor.network.await_return(iter([False]).__next__)
+
+
+def test_a_node_whose_port_flaps_gives_up_before_all_do(cluster: Cluster) -> None:
+    hosts = a, b = pair(cluster)
+    for _ in range(network.FLAPPING_WORLDS - 1):
+        fail(hosts)
+        for host in hosts:
+            host.enters()
+    plug(b, DEAD)
+    fail(hosts)
+    b.gets(Do.RELEASE)
+    assert a.enters().environment["WORLD_SIZE"] == "1"
+
+
+def test_a_node_with_another_format_spoils_only_the_test(cluster: Cluster) -> None:
+    hosts = _, other = pair(cluster)
+    meet = other.supervisor._server.meet
+
+    def meet_in_other_format(generation: Generation, name: str, value: object, *rest: Any) -> Any:
+        return meet(generation, name, [value] if name == "addresses" else value, *rest)
+
+    vars(other.supervisor._server)["meet"] = meet_in_other_format
+    fail_twice(hosts)
+    assert [host.enters().retries for host in hosts] == [2, 2]
 
 
 def test_a_link_that_the_job_may_not_need_delays_nothing(cluster: Cluster) -> None:

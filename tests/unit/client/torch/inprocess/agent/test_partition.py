@@ -136,3 +136,16 @@ def test_two_new_nodes_that_miss_each_other_have_wrong_settings_unless_one_has_n
 )
 def test_only_whole_segments_count_toward_the_minimum(domains: str, is_enough: bool) -> None:
     assert Needs(min_nodes=3, node_unit=2).are_met_by(domains) is is_enough
+
+
+def test_newcomers_do_not_shorten_the_wait_for_a_switch_that_has_all_of_the_state() -> None:
+    partition = judge(4, lambda *_: False, new={2, 3}, dead={0, 1}, min_nodes=2)
+    assert partition is not None
+    assert (partition.cut_off, partition.is_widespread, partition.is_needed) == ([0, 1], True, True)
+
+
+def test_a_job_whose_workers_have_all_restarted_still_waits_for_the_network() -> None:
+    targets = [PingTarget(name, has_state=False, has_trained=True) for name in "ab"]
+    partition = find_partition(targets, [Result({1: "timed out"}), Result({})], Needs(2))
+    assert partition is not None
+    assert (partition.is_awaited, partition.is_needed) == (True, True)

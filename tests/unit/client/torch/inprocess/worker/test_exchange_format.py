@@ -93,10 +93,10 @@ FORMATS[9] = FORMATS[8] | {
     ),
 }
 FORMATS[10] = FORMATS[9] | {
-    "barriers of the agents": "complete entered last-step listening pinged ranks stopped",
+    "barriers of the agents": "addresses complete entered last-step pinged ranks stopped",
     "fields of the agents": [
         "role workers survivor broke trained busy late new",
-        "name has_state host port fault has_connected domain",
+        "name has_state host port fault has_connected domain has_trained",
         "errors waited_s",
     ],
 }
