@@ -58,10 +58,11 @@ class Isolation(NamedTuple):
             )
 
     def _have_left(self, page: MemberPage | None) -> bool:
-        """A machine that is gone never answers."""
+        """A machine that is gone never answers. A drained one may be the one that is broken."""
         if page is None or len(page.members) < page.total:
             return False
-        return {one.node_id for one in page.members}.isdisjoint(one.name for one in self.unreached)
+        staying = {one.node_id for one in page.members if not one.drained}
+        return staying.isdisjoint(one.name for one in self.unreached)
 
     def _is_over(self) -> bool:
         """A refusal is an answer too. The others close their ports with their workers."""

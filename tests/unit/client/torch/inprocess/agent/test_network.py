@@ -279,8 +279,9 @@ def test_a_node_whose_own_pings_pass_a_firewall_does_not_return_at_once(
     assert not [*looks]
 
 
+@pytest.mark.parametrize("is_drained", [False, True])
 def test_a_node_stops_waiting_for_others_that_have_left_the_job(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_drained: bool
 ) -> None:
     monkeypatch.setattr(isolation, "ASK_S", 0.0)
     broken, healthy = cut_off(cluster, monkeypatch)
@@ -290,8 +291,11 @@ def test_a_node_stops_waiting_for_others_that_have_left_the_job(
     looks = iter([False, False, True])
     broken.supervisor.network.await_return(looks.__next__)
     assert not [*looks]
-    healthy.supervisor.close()
-    healthy.node.close("drained", "", None, TIMEOUT_S)
+    if is_drained:
+        cluster.servers[0].rdzv("drain", "b", "--run", "job", "--yes", "--force", "--now")
+    else:
+        healthy.supervisor.close()
+        healthy.node.close("drained", "", None, TIMEOUT_S)
     broken.supervisor.network.await_return(iter([False]).__next__)
 
 
