@@ -5,6 +5,7 @@ import signal
 import sys
 import threading
 import time
+from types import FrameType
 from typing import Any
 
 import torch
@@ -32,6 +33,16 @@ def main(endpoint: str, work: str, *, cells: int = 1, method: str = "fork", **co
                 dist.destroy_process_group()
     report("idle")
     signal.pause()
+
+
+def interrupted_as_a_poll_begins(endpoint: str) -> None:
+    def interrupt(frame: FrameType, event: str, called: object) -> None:
+        has_read_clock = event == "c_return" and str(called) == "<built-in function time>"
+        if has_read_clock and "_monitor_workers" in str(frame.f_locals.get("f")):
+            signal.raise_signal(signal.SIGINT)
+
+    sys.setprofile(interrupt)  # Python removes it when it raises.
+    main(endpoint, "holds")
 
 
 def with_a_group(endpoint: str) -> None:

@@ -77,6 +77,14 @@ def test_a_forked_worker_ends_as_a_spawned_one_when_the_agent_gets_a_signal(
     assert kernel.wait_for("cleanup")["error"] == error
 
 
+def test_a_signal_that_breaks_the_timer_of_torch_still_counts_as_a_signal(cluster: Cluster) -> None:
+    server = cluster.server()
+    kernel = cluster.start("tests.elastic.notebook:interrupted_as_a_poll_begins", server.endpoint)
+    kernel.wait_for("interrupted", timeout_s=2 * TIMEOUT_S)
+    assert "via signal SIGINT" in kernel.log
+    until(lambda: "kind=drained" in server.log, TIMEOUT_S, "the node leaves as drained")
+
+
 def test_an_interrupted_forked_worker_fails_its_launch(cluster: Cluster) -> None:
     kernel = notebook(cluster, cluster.server(), "steps")
     os.kill(kernel.wait_for("step", count=20, timeout_s=2 * TIMEOUT_S)["pid"], signal.SIGINT)

@@ -116,19 +116,23 @@ def _leave_after_signals() -> None:
         # The caller may have begun this launch while it handles the signal of an earlier one.
         is_own = trace is not None and trace.tb_frame.f_locals.get("self") is agent
         handler = agent.get_worker_group().spec.rdzv_handler
-        if not (is_own and isinstance(error, SignalException) and isinstance(handler, RdzvHandler)):
+        # A signal may hit torch's `@prof` before that has read the clock. Its cleanup then fails.
+        cause = error.__context__ if isinstance(error, UnboundLocalError) else error
+        if not (is_own and isinstance(cause, SignalException) and isinstance(handler, RdzvHandler)):
             stop_workers(agent, *args, **kwargs)
             return
-        if signal.getsignal(error.sigval) is _terminate_process_handler:
+        if signal.getsignal(cause.sigval) is _terminate_process_handler:
             handler._prepare_to_stop()  # Our own handler is installed only by torch's next poll.
         # After a second signal torch waits once more, and the workers may still be saving.
         is_last, handler._stopping = handler._stopping, True
         try:
-            stop_workers(agent, *args, **kwargs)
+            stop_workers(agent, *(args if cause is error else [cause.sigval]), **kwargs)
             is_last = True
         finally:
             if is_last:
                 handler._at_exit()
+        if cause is not error:
+            raise cause from None
 
     LocalElasticAgent._shutdown = stop_and_leave
 
