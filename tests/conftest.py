@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import uvloop
+from hypothesis import HealthCheck, settings
 
 from rdzv.torch.schedulers import SCHEDULERS
 from tests import leftovers
@@ -30,6 +31,11 @@ SETTINGS = (
     *(name for one in SCHEDULERS for name in (one.variable, *one.qualifiers, *one.steps)),
 )  # fmt: skip
 """Variables with these prefixes steer rdzv or torchrun, so tests must not inherit them."""
+
+
+# A loaded machine must not fail a property for being slow.
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("untimed")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

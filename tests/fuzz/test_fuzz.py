@@ -46,13 +46,13 @@ def test_seeds_and_generated_inputs_do_no_harm(target: Target, tmp_path: Path) -
 
 
 @EACH
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25)
 @given(data=st.binary(max_size=400))
 def test_any_bytes_do_no_harm(target: Target, data: bytes) -> None:
     target.run(data, Watch())
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(st.data())
 def test_messages_of_any_role_keep_every_rule_of_the_core(data: st.DataObject) -> None:
     """Unlike the grammar, Hypothesis shrinks a failure to the smallest messages."""

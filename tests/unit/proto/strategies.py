@@ -3,7 +3,7 @@
 from typing import Any, TypeVar
 
 import msgspec
-from hypothesis import HealthCheck, settings
+from hypothesis import settings
 from hypothesis import strategies as st
 from msgspec import inspect
 
@@ -18,7 +18,7 @@ INT64 = (-(1 << 63), (1 << 63) - 1)
 """The limit for fields that declare none."""
 
 # Both limits are wall-clock limits of hypothesis, which a loaded machine would break.
-often = settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+often = settings(max_examples=200)
 
 _PRINTABLE = st.characters(exclude_categories=("Cs", "Cc"), exclude_characters="\u2028\u2029")
 _ANY = st.characters(exclude_categories=["Cs"])

@@ -19,7 +19,7 @@ from rdzv.blocking import Generation
 from rdzv.torch.inprocess.agent import ping
 from rdzv.torch.inprocess.agent.endings import FailedError, RestartError
 from rdzv.torch.inprocess.agent.isolation import Isolation
-from rdzv.torch.inprocess.agent.outage import Outage
+from rdzv.torch.inprocess.agent.outage import Extent, Outage
 from rdzv.torch.inprocess.agent.partition import (
     Needs,
     Partition,
@@ -144,7 +144,8 @@ class Network:
         self, partition: Partition, targets: list[PingTarget], results: list[Result]
     ) -> float:
         """All nodes that are cut off go by the same figure, so that they give up together."""
-        extent = frozenset(targets[one].name for one in partition.cut_off), partition.is_widespread
+        names = frozenset(targets[one].name for one in partition.cut_off)
+        extent = Extent(names, partition.is_widespread)
         if not self._outage.note(time.monotonic(), extent, self._longest_patience_s):
             return max(results[one].waited_s for one in partition.cut_off)
         text = f"The job waits up to {self._patience_s(partition):g} s for the network"
@@ -176,11 +177,14 @@ class Network:
             return True
         if waited_s < CUT_OFF_S or partition.is_widespread:
             return False
-        page = self._server.ask(Members(run=self._node.engine.run, offset=len(targets)))
+        kept = [targets[one].domain for one in partition.kept]
+        return self._needs.are_met_by(kept + self._spare_domains(len(targets)))
+
+    def _spare_domains(self, world_size: int) -> list[str]:
+        page = self._server.ask(Members(run=self._node.engine.run, offset=world_size))
         self._wait(page.is_set, ping.PING_S)
         others = page.value.members if isinstance(page.value, MemberPage) else []
-        spares = [one.domain for one in others if one.state == "standby" and not one.drained]
-        return self._needs.are_met_by(spares + [targets[one].domain for one in partition.kept])
+        return [one.domain for one in others if one.state == "standby" and not one.drained]
 
     def _test(
         self, generation: Generation, has_state: bool

@@ -1042,7 +1042,7 @@ class Play:
 
 
 @given(st.lists(step, max_size=30))
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=120)
 def test_in_any_order_nothing_counts_twice_and_no_fence_is_used_twice(
     steps: list[tuple[str, int]],
 ) -> None:

@@ -96,7 +96,7 @@ def test_orphaned_records_are_refused(lab: Lab) -> None:
 
 
 @given(st.data())
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 def test_a_damaged_record_is_either_refused_or_restored(data: st.DataObject) -> None:
     lab = Lab()
     a, b = lab.world("a", "b")

@@ -426,7 +426,7 @@ class Play:
             self.lab.advance(min(2.0, ends_at - self.lab.now))
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(st.lists(step, max_size=40))
 def test_l3_s18_s20_whatever_happens_ids_agree_and_waits_end(
     steps: list[tuple[str, int, int]],

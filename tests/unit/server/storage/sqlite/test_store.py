@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rdzv_server.storage.base import Changes, StorageError
@@ -78,7 +78,7 @@ Steps = st.lists(
 
 
 @given(Steps)
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=60)
 def test_s26_a_store_behaves_like_a_persistent_dictionary(steps: list[Changes | str]) -> None:
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with TemporaryDirectory(dir=memory) as name, pytest.MonkeyPatch.context() as monkeypatch:

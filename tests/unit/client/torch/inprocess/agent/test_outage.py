@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv.torch.inprocess.agent.outage import Outage
+from rdzv.torch.inprocess.agent.outage import Extent, Outage
 
 pytestmark = pytest.mark.torch
 
@@ -15,7 +15,7 @@ def renewals(*cut_off: str, every_s: float = 1) -> list[bool]:
     """Each text has the nodes that one test finds cut off. A capital makes it widespread."""
     outage = Outage()
     return [
-        outage.note(index * every_s, (frozenset(nodes.lower()), nodes.isupper()), LIMIT_S)
+        outage.note(index * every_s, Extent(frozenset(nodes.lower()), nodes.isupper()), LIMIT_S)
         for index, nodes in enumerate(cut_off)
     ]
 

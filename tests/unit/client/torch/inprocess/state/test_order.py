@@ -54,7 +54,7 @@ def assert_follows(new: Parts, running: Parts) -> None:
     assert all(map(is_equal, new.capture().weights, running.capture().weights))
 
 
-@settings(max_examples=36, deadline=None)
+@settings(max_examples=36)
 @given(st.permutations("abc"), st.permutations("abc"))
 def test_s39_a_newcomer_follows_in_whatever_order_a_loop_has_left_its_model(
     theirs: list[str], own: list[str]
