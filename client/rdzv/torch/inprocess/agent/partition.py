@@ -61,7 +61,7 @@ class Partition(NamedTuple):
     not theirs, and may soon end.
     """
     is_awaited: bool
-    """The job waits for those nodes. A running one does not wait for newcomers."""
+    """The job waits for those nodes. One that has its state does not wait for newcomers."""
     is_needed: bool
     """It waits long, because it has trained before, and the rest could hardly go on."""
 
@@ -95,8 +95,9 @@ def find_partition(
     is_widespread = len(cut_off) > len(kept) or all(one.fault for one in targets)
     holders = {rank for rank, one in enumerate(targets) if one.has_state}
     is_widespread |= len(holders) > 1 and holders.isdisjoint(kept)
-    if awaited := holders or {rank for rank, one in enumerate(targets) if one.has_trained}:
-        is_awaited = not awaited.isdisjoint(cut_off)
+    if holders or any(one.has_trained for one in targets):
+        # Newcomers fail before the holders do. Without a holder, all nodes would fail together.
+        is_awaited = not holders or not holders.isdisjoint(cut_off)
         is_needed = is_widespread or not is_enough(kept)
     else:  # Unless a few nodes stand out, the job's settings are wrong.
         stand_out = len(cut_off) < len(kept) or all(targets[one].fault for one in cut_off)

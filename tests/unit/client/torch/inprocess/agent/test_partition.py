@@ -149,3 +149,20 @@ def test_a_job_whose_workers_have_all_restarted_still_waits_for_the_network() ->
     partition = find_partition(targets, [Result({1: "timed out"}), Result({})], Needs(2))
     assert partition is not None
     assert (partition.is_awaited, partition.is_needed) == (True, True)
+
+
+@given(st.integers(2, 6), st.data())
+def test_in_a_job_that_has_trained_only_those_who_are_cut_off_pay(
+    size: int, data: st.DataObject
+) -> None:
+    """If nobody waits, the worlds fail until the newcomers give up. Only a holder outlasts them."""
+    ranks = st.sets(st.integers(0, size - 1), min_size=1)
+    trained, dead = data.draw(ranks), data.draw(ranks)
+    holders = trained - data.draw(ranks)
+    targets = [
+        PingTarget("n", rank in holders, fault="x" * (rank in dead), has_trained=rank in trained)
+        for rank in range(size)
+    ]
+    partition = find_partition(targets, [Result({})] * size, Needs())
+    assert partition is not None
+    assert partition.is_awaited or (holders and holders <= {*partition.kept})
