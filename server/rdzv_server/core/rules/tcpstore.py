@@ -208,6 +208,7 @@ def opened(tables: Tables, event: events.StoreOpened) -> None:
         _refuse(tables, client, "no node of this generation has its address")
         return
     if why := descriptors.shortage(tables, store.run_id):
+        _notify_agents(tables, store, why)
         _refuse(tables, client, why)
         return
     store.clients[event.conn] = tables.store_clients[event.conn] = client
@@ -304,17 +305,17 @@ def _execute(tables: Tables, client: StoreClient, answers: list[bytes]) -> str:
             _hold(client, held_bytes)
     except BadRequestError as error:
         if isinstance(error, StoreFullError):
-            _notify_full(tables, store, error)
+            _notify_agents(tables, store, str(error))
         return str(error)
     return ""
 
 
-def _notify_full(tables: Tables, store: Store, error: StoreFullError) -> None:
-    """Notify the agents that the store is full, since the worker sees only a connection reset."""
+def _notify_agents(tables: Tables, store: Store, limit: str) -> None:
+    """Tell the agents of a limit once, since the worker sees only a connection reset."""
     run = tables.runs.get(store.run_id)
-    if run is not None and run.store_quota is store.quota and not store.notified_full:
-        store.notified_full = True
-        notice = Notice(message=f"a worker of run {run.id!r} was cut off from its store: {error}")
+    if run is not None and run.store_quota is store.quota and not store.notified:
+        store.notified = True
+        notice = Notice(message=f"a worker of run {run.id!r} was cut off from its store: {limit}")
         tables.broadcast([member.session for member in run.members.values()], notice)
 
 

@@ -449,7 +449,7 @@ class Store(Struct, eq=False):
     refusals: int = 0
     """The number of refusals since the last one that was logged."""
     refusal_logged_at: float | None = None
-    notified_full: bool = False
+    notified: bool = False
     """The nodes were notified that the store is full."""
 
 

@@ -40,6 +40,15 @@ def test_a_greedy_run_leaves_room_for_others_and_for_its_own_members(kind: str) 
     assert lab.node("a", incarnation=2).refused is None
 
 
+def test_the_agents_learn_once_that_their_workers_get_no_connection() -> None:
+    lab = Lab(SMALL)
+    (node,) = lab.world("a", rules=policy(1, worker_store="server"))
+    for n in range(32):
+        OPEN["store clients"](node, n)
+    (notice,) = node.notices
+    assert "holds 28 of the server's 32 connections" in notice
+
+
 def test_a_dashboard_for_all_runs_leaves_room_and_time_for_the_operator() -> None:
     lab, payers = Lab(SMALL), {}
     for scope in [Scope.READ] * 32 + [Scope.ADMIN]:
