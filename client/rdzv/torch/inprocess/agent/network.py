@@ -29,7 +29,7 @@ from rdzv.torch.inprocess.agent.partition import (
     peers_of,
 )
 from rdzv.torch.inprocess.agent.pool import Pool
-from rdzv.torch.inprocess.agent.requests import Requests
+from rdzv.torch.inprocess.agent.requests import Meeting, Requests
 from rdzv.torch.inprocess.agent.shapes import payloads
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S
@@ -221,7 +221,7 @@ class Network:
                 return int(self._listener.getsockname()[1])
         return 0
 
-    def _gather(self, generation: Generation, name: str, own: T) -> list[T] | None:
+    def _gather(self, generation: Generation, name: Meeting, own: T) -> list[T] | None:
         if self._must_stop(generation):
             return None
         meeting = self._server.meet(generation, name, own)

@@ -1,6 +1,7 @@
 """The supervisor's requests to the server. It never blocks on one, because workers may fail."""
 
 from collections.abc import Callable
+from typing import Literal
 
 import msgspec
 
@@ -9,6 +10,11 @@ from rdzv.blocking import Generation
 from rdzv.engine.engine import Engine
 from rdzv.engine.latch import Latch
 from rdzv_proto.messages import AnyReply, AnyRequest
+
+Meeting = Literal["addresses", "complete", "entered", "last-step", "pinged", "ranks", "stopped"]
+"""The agents' barriers. A node that lacks one leaves the others waiting, so a change of this list
+needs a new `EXCHANGE_FORMAT`.
+"""
 
 
 class Requests:
@@ -24,7 +30,7 @@ class Requests:
         return reply
 
     def meet(
-        self, generation: Generation, name: str, value: object, timeout_s: float | None = None
+        self, generation: Generation, name: Meeting, value: object, timeout_s: float | None = None
     ) -> Latch[AnyReply]:
         """Bring a value to a barrier of all nodes."""
         request = operations.barrier(

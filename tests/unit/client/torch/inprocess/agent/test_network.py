@@ -4,6 +4,7 @@ import dataclasses
 import socket
 from collections.abc import Sequence
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -188,6 +189,17 @@ def test_a_node_that_the_job_needs_gives_up_only_for_a_spare(
     assert healthy.enters().environment["WORLD_SIZE"] == "2"
 
 
+def test_the_next_workers_of_a_node_know_that_it_has_trained(cluster: Cluster) -> None:
+    host, _ = pair(cluster)
+    until(lambda: host.node.has_trained, TIMEOUT_S, "the node has trained")
+    server = Mock()
+    later = network.Network(host.node, host.pool, server, lambda *_: None, lambda: False)
+    cluster.callback(later.close)
+    later.check(Mock(ended=None), 2, has_state=False)
+    (_, _, target), _ = server.meet.call_args
+    assert (target.has_state, target.has_trained) == (False, True)
+
+
 def test_one_failure_tests_nothing(cluster: Cluster) -> None:
     hosts = pair(cluster)
     plug(hosts[1], DEAD)
@@ -315,7 +327,7 @@ def test_a_node_with_another_format_spoils_only_the_test(cluster: Cluster) -> No
     hosts = _, other = pair(cluster)
     meet = other.supervisor._server.meet
 
-    def meet_in_other_format(generation: Generation, name: str, value: object, *rest: Any) -> Any:
+    def meet_in_other_format(generation: Generation, name: Any, value: object, *rest: Any) -> Any:
         return meet(generation, name, [value] if name == "addresses" else value, *rest)
 
     vars(other.supervisor._server)["meet"] = meet_in_other_format

@@ -1,16 +1,14 @@
 """Builds that begin a world with different collectives or barriers need different format numbers."""
 
-import re
-from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 from unittest.mock import Mock
 
 import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
-from rdzv.torch.inprocess import agent
 from rdzv.torch.inprocess.agent.partition import PingTarget, Result
+from rdzv.torch.inprocess.agent.requests import Meeting
 from rdzv.torch.inprocess.agent.shapes import NodeShape
 from rdzv.torch.inprocess.checks import resuming
 from rdzv.torch.inprocess.checks.builds import Build
@@ -102,13 +100,6 @@ FORMATS[10] = FORMATS[9] | {
 }
 
 
-def barriers_of_agents() -> str:
-    """A node that does not know one of them would leave the others waiting there."""
-    folder = Path(agent.__file__).parent
-    source = "".join(one.read_text() for one in folder.glob("*.py"))
-    return " ".join(sorted(re.findall(r'\(generation, "([a-z-]+)"', source)))
-
-
 class Survivor(Courier):
     """Notes the collectives of rank 0. The other rank is a newcomer."""
 
@@ -159,7 +150,7 @@ def test_a_change_of_the_exchange_raises_its_format(monkeypatch: pytest.MonkeyPa
         "iteration of a stage": gate.OPTIMIZERS_MAX,
         "parameters": packing.unpack(parts.capture().weights[-2], {}, to_gpu=False),
         "caches": packing.unpack(parts.capture().weights[-1], {}, to_gpu=False),
-        "barriers of the agents": barriers_of_agents(),
+        "barriers of the agents": " ".join(sorted(get_args(Meeting))),
         "fields of the agents": [" ".join(one._fields) for one in (NodeShape, PingTarget, Result)],
     } == FORMATS[exchange.EXCHANGE_FORMAT]
 
