@@ -148,10 +148,14 @@ def findings(entries: Entries) -> list[str]:
         )
     # The node that asks to regroup has only noticed a fault, which is usually another's.
     blameless = (Reason.NODES_ADDED.code, Reason.NODE_DRAINED.code, Reason.REGROUPED.code)
-    faults = Counter(e.node for e in restarts if e.node and e.code not in blameless)
+    others = [entry for entry in restarts if not network_fault(entry)]
+    faults = Counter(e.node for e in others if e.node and e.code not in blameless)
     for node, times in faults.most_common(1):
         if times > 1 and 2 * times >= faults.total():
             found.append(f"{node} was the cause of {times} of {len(restarts)}")
+    for fault, times in Counter(filter(None, map(network_fault, restarts))).most_common(1):
+        if times > 1:
+            found.append(f"{fault} in {times} of {len(restarts)}")
     return found
 
 

@@ -73,6 +73,8 @@ class Node:
         self.server_store = client.options.worker_store == "server"
         self.has_trained = False
         """Elastic workers of this node have been part of a world that came up."""
+        self.cut_off_at: list[float] = []
+        """When the training network has cost this node its elastic workers."""
         self.ended = False
         self._port: ReservedPort | None = None
         self._next_port: ReservedPort | None = None

@@ -39,6 +39,12 @@ def test_the_screen_sums_up_lists_and_names_the_culprits() -> None:
     assert faulty == "gpu-017 was the cause of 2 of 2"
 
 
+def test_the_node_that_the_network_cuts_off_is_counted_whoever_has_reported_it() -> None:
+    reason = "rejoined: the training network separates c from a, b: on c, ib0 has no link"
+    cuts = [replace(LOSS, node=name, reason=reason, held_by="") for name in "aac"]
+    assert history.findings([*cuts, START]) == ["the network cut off c in 3 of 3"]
+
+
 def test_a_node_that_only_noticed_a_failed_collective_is_no_culprit() -> None:
     noticed = replace(LOSS, code=Reason.REGROUPED.code, node="healthy", held_by="")
     assert history.findings([noticed, noticed, noticed, START]) == []

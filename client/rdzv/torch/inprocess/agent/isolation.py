@@ -3,6 +3,7 @@
 They would only pause the other nodes, and use up --max-restarts.
 """
 
+import math
 import time
 from collections.abc import Callable
 from typing import NamedTuple
@@ -11,11 +12,23 @@ from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
 from rdzv.torch.inprocess.agent import ping
 from rdzv.torch.inprocess.agent.partition import PingTarget
-from rdzv.torch.inprocess.patience import CHECK_S
+from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S
 from rdzv_proto.messages import MemberPage
 
 ASK_S = 10.0
 """Ask the server this often whether the others are still there. A whole rack may be asking."""
+
+REMEMBERED_S = 3600.0
+"""A port that has worked for this long was mended, or had a rare fault."""
+
+
+def probation_s(given_up_at: list[float], now: float, limit_s: float) -> float:
+    """Return how long the link must hold, after the node gave up for it at these earlier times.
+
+    Each return of a port that flaps costs all nodes the timeout of a collective.
+    """
+    earlier = sum(now - at < REMEMBERED_S for at in given_up_at)
+    return min(CUT_OFF_S * 2.0 ** (earlier - 1), limit_s / 2) if earlier else 0.0
 
 
 class Isolation(NamedTuple):
@@ -30,32 +43,48 @@ class Isolation(NamedTuple):
     def await_end(
         self,
         limit_s: float,
+        steady_s: float,
         is_refused: Callable[[], bool],
         members: Callable[[], MemberPage | None],
         warn: Callable[[str], None],
     ) -> None:
-        """Return when new workers are worth a try. Raise if the node's own link stays dead."""
-        if self._is_over():
+        """Return when new workers are worth a try. Raise if the node's own link stays dead.
+
+        While the others train, the node must first reach them for `steady_s` without a break.
+        """
+        if not steady_s and self._is_over():
             return
-        if self.sees_fault:
-            warn(f"new workers start when this node reaches the others, within {limit_s:g} s")
-        else:
+        if not self.sees_fault:
             limit_s /= 2  # Others that wait for this node give up after the whole time.
-            warn(f"this node cannot see when the fault ends, and tries again in {limit_s:g} s")
-        deadline, ask_at = time.monotonic() + limit_s, 0.0
+        warn(self._plan(limit_s, steady_s))
+        deadline, ask_at, back_at = time.monotonic() + limit_s, 0.0, math.inf
         while time.monotonic() < deadline:
             time.sleep(CHECK_S)
-            if is_refused() or self._is_over():
+            if is_refused():
                 return
-            if time.monotonic() >= ask_at and not self.address().fault:
-                ask_at = time.monotonic() + ASK_S
-                if self._have_left(members()):
+            is_back, now = self._is_over(), time.monotonic()
+            back_at = min(back_at, now) if is_back else math.inf
+            if now >= back_at + steady_s:
+                return
+            if now >= ask_at and not self.address().fault:
+                ask_at, page = now + ASK_S, members()
+                if self._have_left(page) or (is_back and _nobody_trains(page)):
                     return
         if fault := self.address().fault:  # Silence proves less: the fault may be theirs.
             raise JoinTimeout(
                 f"on this node, {fault}, and it has waited {limit_s:g} s for that (join_timeout)",
                 "Check its cable and its switch port, and start this node again.",
             )
+
+    def _plan(self, limit_s: float, steady_s: float) -> str:
+        if not self.sees_fault:
+            return f"this node cannot see when the fault ends, and tries again in {limit_s:g} s"
+        if not steady_s:
+            return f"new workers start when this node reaches the others, within {limit_s:g} s"
+        return (
+            "this node was cut off again. Unless the job needs it, new workers start when it has "
+            f"reached the others for {steady_s:g} s without a break, within {limit_s:g} s"
+        )
 
     def _have_left(self, page: MemberPage | None) -> bool:
         """A machine that is gone never answers. A drained one may be the one that is broken."""
@@ -72,3 +101,8 @@ class Isolation(NamedTuple):
         peers = dict(enumerate(one for one in self.unreached if one.port))
         errors = ping.ping_all(peers, host, time.sleep)
         return not peers or any(errors.get(one, ping.REFUSED) == ping.REFUSED for one in peers)
+
+
+def _nobody_trains(page: MemberPage | None) -> bool:
+    """The participants come first, so one page is enough."""
+    return page is not None and all(one.state != "participant" for one in page.members)

@@ -18,7 +18,7 @@ from rdzv import interfaces
 from rdzv.blocking import Generation
 from rdzv.torch.inprocess.agent import ping
 from rdzv.torch.inprocess.agent.endings import FailedError, RestartError
-from rdzv.torch.inprocess.agent.isolation import Isolation
+from rdzv.torch.inprocess.agent.isolation import Isolation, probation_s
 from rdzv.torch.inprocess.agent.outage import Extent, Outage
 from rdzv.torch.inprocess.agent.partition import (
     Needs,
@@ -112,7 +112,7 @@ class Network:
             if not partition.is_awaited:
                 self._warn(partition.text)
                 return ""
-            waited_s = self._time_waited(partition, targets, results)
+            waited_s = self._time_waited(partition, targets, results, flaps)
             spent_s = max(waited_s, CUT_OFF_S) if flaps else waited_s
             is_cut_off = generation.rank in partition.cut_off
             if is_cut_off and self._is_overdue(partition, targets, spent_s):
@@ -126,8 +126,10 @@ class Network:
     def await_return(self, is_refused: Callable[[], bool]) -> None:
         """Call this before new workers start."""
         if self._isolation is not None:
-            limit_s = self._node.client.options.join_timeout_s
-            self._isolation.await_end(limit_s, is_refused, self._members, self._warn)
+            limit_s, now = self._node.client.options.join_timeout_s, time.monotonic()
+            steady_s = probation_s(self._node.cut_off_at, now, limit_s)
+            self._node.cut_off_at.append(now)
+            self._isolation.await_end(limit_s, steady_s, is_refused, self._members, self._warn)
 
     def _note_isolation(
         self, rank: int, partition: Partition, targets: list[PingTarget], own: Result
@@ -141,7 +143,7 @@ class Network:
         self._isolation = isolation if is_left_out else None
 
     def _time_waited(
-        self, partition: Partition, targets: list[PingTarget], results: list[Result]
+        self, partition: Partition, targets: list[PingTarget], results: list[Result], flaps: bool
     ) -> float:
         """All nodes that are cut off go by the same figure, so that they give up together."""
         names = frozenset(targets[one].name for one in partition.cut_off)
@@ -150,6 +152,10 @@ class Network:
             return max(results[one].waited_s for one in partition.cut_off)
         text = f"The job waits up to {self._patience_s(partition):g} s for the network"
         is_short = partition.is_needed and not partition.is_widespread
+        if flaps and not partition.is_needed:
+            text = (
+                f"{FLAPPING_WORLDS} or more worlds in a row have failed, so the job does not wait"
+            )
         self._warn(f"{partition.text}. {text}{', unless it has spares' if is_short else ''}")
         return 0.0
 

@@ -2,7 +2,9 @@
 
 import dataclasses
 import socket
+import time
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -40,6 +42,10 @@ def plug(host: Host, address: TrainingAddress) -> None:
 
 def status(cluster: Cluster) -> str:
     return " ".join(cluster.servers[0].rdzv("status", "job").stdout.split())
+
+
+def states(cluster: Cluster) -> list[str]:
+    return [member.state for member in cluster.servers[0].members("job")]
 
 
 def fail(hosts: Sequence[Host]) -> None:
@@ -240,6 +246,40 @@ def test_new_workers_start_only_when_the_node_is_back(
     assert len(looks) == 3
 
 
+def test_a_node_that_is_cut_off_again_returns_when_its_link_holds_or_the_job_needs_it(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(isolation, "ASK_S", 0.0)
+    broken, healthy = cut_off(cluster, monkeypatch)
+    healthy.enters()
+    plug(broken, WORKING)
+    broken.supervisor.network.await_return(lambda: pytest.fail("it waits the first time"))
+    clock = SimpleNamespace(now=time.monotonic())
+    links = iter([WORKING] * 20 + [DEAD] + [WORKING] * 32)
+
+    def sleep(_seconds: float) -> None:
+        clock.now += 1
+        plug(broken, next(links))
+
+    monkeypatch.setattr(isolation, "time", Mock(monotonic=lambda: clock.now, sleep=sleep))
+    monkeypatch.setattr(ping, "ping_all", lambda *_: {})
+    broken.supervisor.network.await_return(lambda: False)
+    assert len([*links]) == 1, "it has looked 31 times since the break"
+
+    healthy.supervisor._join.send("starting")
+    until(lambda: "participant" not in states(cluster), TIMEOUT_S, "nobody trains")
+    links = iter([WORKING])
+    broken.supervisor.network.await_return(lambda: False)
+
+
+@pytest.mark.parametrize(
+    ("minutes_ago", "steady_s"),
+    [([], 0), ([61], 0), ([59], 30), ([61, 9, 2], 60), ([5, 4, 3, 2], 240), ([1] * 20, 300)],
+)
+def test_the_link_must_hold_for_longer_each_time(minutes_ago: list[int], steady_s: int) -> None:
+    assert isolation.probation_s([-60.0 * one for one in minutes_ago], 0.0, 600.0) == steady_s
+
+
 def test_the_others_keep_the_port_open_that_the_node_knows(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -311,7 +351,9 @@ def test_a_node_stops_waiting_for_others_that_have_left_the_job(
     broken.supervisor.network.await_return(iter([False]).__next__)
 
 
-def test_a_node_whose_port_flaps_gives_up_before_all_do(cluster: Cluster) -> None:
+def test_a_node_whose_port_flaps_gives_up_before_all_do(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     hosts = a, b = pair(cluster)
     for _ in range(network.FLAPPING_WORLDS - 1):
         fail(hosts)
@@ -321,6 +363,7 @@ def test_a_node_whose_port_flaps_gives_up_before_all_do(cluster: Cluster) -> Non
     fail(hosts)
     b.gets(Do.RELEASE)
     assert a.enters().environment["WORLD_SIZE"] == "1"
+    until(lambda: "so the job does not wait" in caplog.text, TIMEOUT_S, "the log says why")
 
 
 def test_a_node_with_another_format_spoils_only_the_test(cluster: Cluster) -> None:
