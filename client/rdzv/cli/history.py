@@ -34,6 +34,7 @@ _FOR_PROGRAMS = re.compile(
 """Ranks, the suffix of a generated node id, and a count that says nothing."""
 
 _CUT_OFF = re.compile("the training network separates (.+?) from ")
+_SPLIT = re.compile("the training network separates (.+?) from (.+?), and either side may be ")
 
 _HEADLINES = {
     Reason.STARTED.code: "the first node came",
@@ -75,7 +76,10 @@ def plain(reason: str) -> str:
 
 def network_fault(entry: HistoryEntry | None) -> str:
     """Name the nodes that the agents have found cut off, if that caused this change."""
-    cut = None if entry is None else _CUT_OFF.search(entry.reason)
+    reason = "" if entry is None else entry.reason
+    if split := _SPLIT.search(reason):
+        return f"the network failed between {plain(split[2])} and {plain(split[1])}"
+    cut = _CUT_OFF.search(reason)
     return f"the network cut off {plain(cut[1])}" if cut else ""
 
 

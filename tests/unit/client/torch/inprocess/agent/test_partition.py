@@ -1,11 +1,13 @@
 """Which nodes a test of the training network leaves out."""
 
 from collections.abc import Callable, Collection
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rdzv.cli.history import network_fault
 from rdzv.torch.inprocess.agent.partition import (
     Needs,
     Partition,
@@ -166,3 +168,15 @@ def test_in_a_job_that_has_trained_only_those_who_are_cut_off_pay(
     partition = find_partition(targets, [Result({})] * size, Needs())
     assert partition is not None
     assert partition.is_awaited or (holders and holders <= {*partition.kept})
+
+
+@pytest.mark.parametrize(
+    ("size", "dead", "shown"),
+    [(2, (), "failed between n0 and n1"), (2, (1,), "cut off n1"), (3, (), "cut off n1")],
+)
+def test_the_history_blames_a_node_only_if_the_test_can_tell(
+    size: int, dead: tuple[int, ...], shown: str
+) -> None:
+    partition = judge(size, lambda *pair: 1 in pair, dead=dead)
+    assert partition is not None
+    assert network_fault(Mock(reason=partition.text)) == f"the network {shown}"
