@@ -32,7 +32,7 @@ from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.agent.requests import Meeting, Requests
 from rdzv.torch.inprocess.agent.shapes import payloads
 from rdzv.torch.inprocess.channel import Did
-from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S
+from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S, RETRIES_MAX
 from rdzv.torch.node import Node
 from rdzv_proto.messages import MemberPage, Members, Released
 
@@ -41,13 +41,13 @@ T = TypeVar("T", PingTarget, Result)
 Wait = Callable[[Callable[[], object], float], object]
 """Waits until a condition holds, or for so many seconds."""
 
+Tested = tuple[list[PingTarget], list[Result]]
+
 REPORT_S = 60.0
 """A long wait makes a new generation this often, so that a restarted server learns of it too."""
 
 FLAPPING_WORLDS = 4
-"""After so many failed worlds, a port that returns would only fail again. This leaves one more test
-before all workers give up.
-"""
+"""After so many failed worlds, a port that returns would only fail again."""
 
 WATCHED_MAX = 8
 """A node that was cut off waits for any of this many others. Some may leave the job meanwhile."""
@@ -71,6 +71,9 @@ class Network:
         self._host, self._is_testing = "", False
         self._outage = Outage()
         self._isolation: Isolation | None = None
+        self._last_fault: Tested | None = None
+        """The last test that has found nodes cut off, in this row of failed worlds."""
+        self._failures = 0
 
     def note_success(self) -> None:
         self._node.has_trained = True
@@ -95,16 +98,18 @@ class Network:
         Return a reason to join again, or nothing if the workers should try this world. `failures`
         counts the worlds in a row that have failed.
         """
-        self._is_testing = True
+        if failures < FLAPPING_WORLDS:
+            self._last_fault = None
+        self._is_testing, self._failures = True, failures
         try:
-            return self._await_network(generation, has_state, failures >= FLAPPING_WORLDS)
+            return self._await_network(generation, has_state)
         finally:
             self._is_testing = False
 
-    def _await_network(self, generation: Generation, has_state: bool, flaps: bool) -> str:
+    def _await_network(self, generation: Generation, has_state: bool) -> str:
         rejoin_at = time.monotonic() + REPORT_S
         while (tested := self._test(generation, has_state)) is not None:
-            targets, results = tested
+            targets, results = self._decisive(tested)
             if (partition := find_partition(targets, results, self._needs)) is None:
                 self._forget_fault()
                 return ""
@@ -112,8 +117,8 @@ class Network:
             if not partition.is_awaited:
                 self._warn(partition.text)
                 return ""
-            waited_s = self._time_waited(partition, targets, results, flaps)
-            spent_s = max(waited_s, CUT_OFF_S) if flaps else waited_s
+            waited_s = self._time_waited(partition, targets, results)
+            spent_s = max(waited_s, self._skipped_s)
             is_cut_off = generation.rank in partition.cut_off
             if is_cut_off and self._is_overdue(partition, targets, spent_s):
                 raise self._ending(partition, targets)
@@ -122,6 +127,19 @@ class Network:
             self._wait(lambda: self._must_stop(generation), CHECK_S)
         is_holding = self._outage.has_begun and self._must_stop(generation)
         return "the training network was being tested" if is_holding else ""
+
+    def _decisive(self, tested: Tested) -> Tested:
+        """Before all workers give up, blame a port that flaps even if it is up just now."""
+        if find_partition(*tested, self._needs) is not None:
+            self._last_fault = tested
+        return (self._failures >= RETRIES_MAX and self._last_fault) or tested
+
+    @property
+    def _skipped_s(self) -> float:
+        """Even a node that is needed gives up at last, so that the others keep their state."""
+        if self._failures >= RETRIES_MAX:
+            return math.inf
+        return CUT_OFF_S if self._failures >= FLAPPING_WORLDS else 0.0
 
     def await_return(self, is_refused: Callable[[], bool]) -> None:
         """Call this before new workers start."""
@@ -143,7 +161,7 @@ class Network:
         self._isolation = isolation if is_left_out else None
 
     def _time_waited(
-        self, partition: Partition, targets: list[PingTarget], results: list[Result], flaps: bool
+        self, partition: Partition, targets: list[PingTarget], results: list[Result]
     ) -> float:
         """All nodes that are cut off go by the same figure, so that they give up together."""
         names = frozenset(targets[one].name for one in partition.cut_off)
@@ -151,12 +169,11 @@ class Network:
         if not self._outage.note(time.monotonic(), extent, self._longest_patience_s):
             return max(results[one].waited_s for one in partition.cut_off)
         text = f"The job waits up to {self._patience_s(partition):g} s for the network"
-        is_short = partition.is_needed and not partition.is_widespread
-        if flaps and not partition.is_needed:
-            text = (
-                f"{FLAPPING_WORLDS} or more worlds in a row have failed, so the job does not wait"
-            )
-        self._warn(f"{partition.text}. {text}{', unless it has spares' if is_short else ''}")
+        if partition.is_needed and not partition.is_widespread:
+            text += ", unless it has spares"
+        if self._skipped_s >= self._patience_s(partition):
+            text = f"{self._failures} worlds in a row have failed, so the job does not wait"
+        self._warn(f"{partition.text}. {text}")
         return 0.0
 
     def _ending(self, partition: Partition, targets: list[PingTarget]) -> Exception:
@@ -192,9 +209,7 @@ class Network:
         others = page.value.members if isinstance(page.value, MemberPage) else []
         return [one.domain for one in others if one.state == "standby" and not one.drained]
 
-    def _test(
-        self, generation: Generation, has_state: bool
-    ) -> tuple[list[PingTarget], list[Result]] | None:
+    def _test(self, generation: Generation, has_state: bool) -> Tested | None:
         """Return None if the nodes do not all meet."""
         # Take the time first. If the server is slow, the test says nothing about a later time.
         waited_s = self._outage.waited_s(time.monotonic())

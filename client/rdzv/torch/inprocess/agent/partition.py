@@ -92,7 +92,8 @@ def find_partition(
         return None
     sides = [names_of([targets[rank].name for rank in side]) for side in (cut_off, kept)]
     text = "the training network separates {} from {}".format(*sides)
-    if len(cut_off) == len(kept) and not any(one.fault for one in targets):
+    is_tie = len(cut_off) == len(kept) and not any(one.fault for one in targets)
+    if is_tie or targets[kept[0]].fault:
         text += ", and either side may be at fault"
     is_widespread = len(cut_off) > len(kept) or all(one.fault for one in targets)
     holders = {rank for rank, one in enumerate(targets) if one.has_state}

@@ -19,6 +19,7 @@ from rdzv.torch.inprocess.agent.ping import REFUSED, TOO_LARGE
 from rdzv.torch.inprocess.agent.retries import Retries
 from rdzv.torch.inprocess.agent.shapes import NodeShape
 from rdzv.torch.inprocess.channel import Did, Do
+from rdzv.torch.inprocess.patience import RETRIES_MAX
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
 from tests.unit.client.torch.inprocess.agent.hosts import Host, pair
@@ -364,6 +365,35 @@ def test_a_node_whose_port_flaps_gives_up_before_all_do(
     b.gets(Do.RELEASE)
     assert a.enters().environment["WORLD_SIZE"] == "1"
     until(lambda: "so the job does not wait" in caplog.text, TIMEOUT_S, "the log says why")
+
+
+@pytest.mark.parametrize("at_last", [DEAD, WORKING])
+def test_even_a_node_that_is_needed_gives_up_for_its_flapping_port_before_all_do(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, at_last: TrainingAddress
+) -> None:
+    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    cluster.server()
+    hosts = healthy, broken = [Host(cluster, name, min_nodes=2) for name in "ab"]
+    for _ in range(RETRIES_MAX - 1):
+        for host in hosts:
+            host.enters()
+        until(lambda: all(one.node.has_trained for one in hosts), TIMEOUT_S, "both have the state")
+        plug(broken, DEAD)
+        found = cluster.servers[0].log.count("separates")
+        fail(hosts)
+        until(
+            lambda: broken.has_order or cluster.servers[0].log.count("separates") > found,  # noqa: B023
+            TIMEOUT_S, "the next world or a wait",
+        )  # fmt: skip
+        plug(broken, WORKING)
+    assert [host.enters().retries for host in hosts] == [RETRIES_MAX - 1] * 2
+    plug(broken, at_last)
+    fail(hosts)
+    broken.gets(Do.RELEASE)
+    assert not healthy.restarts
+    Host(cluster, "c", min_nodes=2)
+    order = healthy.enters()
+    assert (order.retries, order.outdated) == (0, False)
 
 
 def test_a_node_with_another_format_spoils_only_the_test(cluster: Cluster) -> None:

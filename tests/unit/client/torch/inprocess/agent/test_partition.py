@@ -172,7 +172,12 @@ def test_in_a_job_that_has_trained_only_those_who_are_cut_off_pay(
 
 @pytest.mark.parametrize(
     ("size", "dead", "shown"),
-    [(2, (), "failed between n0 and n1"), (2, (1,), "cut off n1"), (3, (), "cut off n1")],
+    [
+        (2, (), "failed between n0 and n1"),
+        (2, (0, 1), "failed between n0 and n1"),
+        (2, (1,), "cut off n1"),
+        (3, (), "cut off n1"),
+    ],
 )
 def test_the_history_blames_a_node_only_if_the_test_can_tell(
     size: int, dead: tuple[int, ...], shown: str
