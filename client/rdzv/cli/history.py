@@ -33,9 +33,6 @@ _FOR_PROGRAMS = re.compile(
 )
 """Ranks, the suffix of a generated node id, and a count that says nothing."""
 
-_CUT_OFF = re.compile("the training network separates (.+?) from ")
-_SPLIT = re.compile("the training network separates (.+?) from (.+?), and either side may be ")
-
 _HEADLINES = {
     Reason.STARTED.code: "the first node came",
     Reason.NODE_LOST.code: "{} lost: connection gone",
@@ -77,10 +74,12 @@ def plain(reason: str) -> str:
 def network_fault(entry: HistoryEntry | None) -> str:
     """Name the nodes that the agents have found cut off, if that caused this change."""
     reason = "" if entry is None else entry.reason
-    if split := _SPLIT.search(reason):
-        return f"the network failed between {plain(split[2])} and {plain(split[1])}"
-    cut = _CUT_OFF.search(reason)
-    return f"the network cut off {plain(cut[1])}" if cut else ""
+    _, _, sides = reason.partition("the training network separates ")
+    cut_off, found, rest = sides.partition(" from ")
+    kept, is_unclear, _ = rest.partition(", and either side may be at fault")
+    if is_unclear:
+        return f"the network failed between {plain(kept)} and {plain(cut_off)}"
+    return f"the network cut off {plain(cut_off)}" if found else ""
 
 
 def headline(entry: HistoryEntry) -> str:

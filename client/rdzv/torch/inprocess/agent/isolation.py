@@ -11,7 +11,7 @@ from typing import NamedTuple
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
 from rdzv.torch.inprocess.agent import ping
-from rdzv.torch.inprocess.agent.partition import PingTarget
+from rdzv.torch.inprocess.agent.partition import Needs, PingTarget
 from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S
 from rdzv_proto.messages import MemberPage
 
@@ -38,6 +38,7 @@ class Isolation(NamedTuple):
     """Some of the nodes that have gone on without it."""
     sees_fault: bool
     """Its own link or pings have failed. It cannot see a firewall that only lets nothing in."""
+    needs: Needs
     address: Callable[[], TrainingAddress]
 
     def await_end(
@@ -50,7 +51,7 @@ class Isolation(NamedTuple):
     ) -> None:
         """Return when new workers are worth a try. Raise if the node's own link stays dead.
 
-        While the others train, the node must first reach them for `steady_s` without a break.
+        Unless the job needs it, the node must first reach them for `steady_s` without a break.
         """
         if not steady_s and self._is_over():
             return
@@ -68,7 +69,7 @@ class Isolation(NamedTuple):
                 return
             if now >= ask_at and not self.address().fault:
                 ask_at, page = now + ASK_S, members()
-                if self._have_left(page) or (is_back and _nobody_trains(page)):
+                if self._have_left(page) or (is_back and self._is_needed(page)):
                     return
         if fault := self.address().fault:  # Silence proves less: the fault may be theirs.
             raise JoinTimeout(
@@ -93,6 +94,13 @@ class Isolation(NamedTuple):
         staying = {one.node_id for one in page.members if not one.drained}
         return staying.isdisjoint(one.name for one in self.unreached)
 
+    def _is_needed(self, page: MemberPage | None) -> bool:
+        """The participants come first on the page. Between two generations there are none."""
+        if page is None or any(one.state == "participant" for one in page.members):
+            return False
+        others = [one for one in page.members if one.state != "warming" and not one.drained]
+        return not self.needs.are_met_by(one.domain for one in others)
+
     def _is_over(self) -> bool:
         """A refusal is an answer too. The others close their ports with their workers."""
         host, fault = self.address()
@@ -101,8 +109,3 @@ class Isolation(NamedTuple):
         peers = dict(enumerate(one for one in self.unreached if one.port))
         errors = ping.ping_all(peers, host, time.sleep)
         return not peers or any(errors.get(one, ping.REFUSED) == ping.REFUSED for one in peers)
-
-
-def _nobody_trains(page: MemberPage | None) -> bool:
-    """The participants come first, so one page is enough."""
-    return page is not None and all(one.state != "participant" for one in page.members)

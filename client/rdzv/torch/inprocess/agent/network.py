@@ -157,7 +157,7 @@ class Network:
         may_end = any(one.has_state for one in kept) or partition.is_awaited
         is_left_out = targets[rank].fault or (rank in partition.cut_off and may_end)
         sees_fault = bool(targets[rank].fault or {*own.errors.values()} - {ping.REFUSED})
-        isolation = Isolation(kept[:WATCHED_MAX], sees_fault, self._address)
+        isolation = Isolation(kept[:WATCHED_MAX], sees_fault, self._needs, self._address)
         self._isolation = isolation if is_left_out else None
 
     def _time_waited(

@@ -14,7 +14,7 @@ from rdzv.blocking import Generation
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
 from rdzv.torch.inprocess.agent import isolation, network, ping
-from rdzv.torch.inprocess.agent.partition import PingTarget
+from rdzv.torch.inprocess.agent.partition import Needs, PingTarget
 from rdzv.torch.inprocess.agent.ping import REFUSED, TOO_LARGE
 from rdzv.torch.inprocess.agent.retries import Retries
 from rdzv.torch.inprocess.agent.shapes import NodeShape
@@ -271,6 +271,16 @@ def test_a_node_that_is_cut_off_again_returns_when_its_link_holds_or_the_job_nee
     until(lambda: "participant" not in states(cluster), TIMEOUT_S, "nobody trains")
     links = iter([WORKING])
     broken.supervisor.network.await_return(lambda: False)
+
+
+@pytest.mark.parametrize(
+    ("others", "is_needed"),
+    [("joining idle", False), ("joining standby", False), ("joining warming", True)],
+)
+def test_a_job_that_only_regroups_does_not_need_the_node(others: str, is_needed: bool) -> None:
+    members = [Mock(state=state, drained=False, domain="") for state in others.split()]
+    alone = isolation.Isolation([], True, Needs(min_nodes=2), lambda: WORKING)
+    assert alone._is_needed(Mock(members=members)) is is_needed
 
 
 @pytest.mark.parametrize(
