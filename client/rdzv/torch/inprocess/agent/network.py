@@ -115,8 +115,7 @@ class Network:
                 return ""
             self._note_isolation(generation.rank, partition, targets, results[generation.rank])
             if not partition.is_awaited:
-                self._warn(partition.text)
-                return ""
+                return self._drop_relapsed(generation.rank, partition, targets)
             waited_s = self._time_waited(partition, targets, results)
             spent_s = max(waited_s, self._skipped_s)
             is_cut_off = generation.rank in partition.cut_off
@@ -127,6 +126,16 @@ class Network:
             self._wait(lambda: self._must_stop(generation), CHECK_S)
         is_holding = self._outage.has_begun and self._must_stop(generation)
         return "the training network was being tested" if is_holding else ""
+
+    def _drop_relapsed(self, rank: int, partition: Partition, targets: list[PingTarget]) -> str:
+        """A newcomer that has trained before and has no link is not misconfigured. It waits for
+        its link without using up a restart. Other newcomers fail in the next worlds.
+        """
+        self._warn(partition.text)
+        dead = [one for one in partition.cut_off if targets[one].fault and targets[one].has_trained]
+        if rank in dead:
+            raise RestartError(partition.text)
+        return partition.text if dead else ""
 
     def _decisive(self, tested: Tested) -> Tested:
         """Before all workers give up, blame a port that flaps even if it is up just now."""

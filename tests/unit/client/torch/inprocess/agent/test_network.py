@@ -406,6 +406,23 @@ def test_even_a_node_that_is_needed_gives_up_for_its_flapping_port_before_all_do
     assert (order.retries, order.outdated) == (0, False)
 
 
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_a_node_whose_link_dies_again_as_it_returns_uses_up_no_restart(
+    cluster: Cluster, has_trained: bool
+) -> None:
+    hosts = holder, back = pair(cluster)
+    until(lambda: back.node.has_trained, TIMEOUT_S, "both have trained")
+    back.supervisor._new, back.node.has_trained = True, has_trained
+    plug(back, DEAD)
+    fail(hosts)
+    for host in hosts:
+        host.gets(Do.ENTER)
+        host.say(Did.ENTER)
+    fail(hosts)
+    assert holder.enters().environment["WORLD_SIZE"] == ("1" if has_trained else "2")
+    until(lambda: back.restarts is has_trained, TIMEOUT_S, "it asks for a free restart")
+
+
 def test_a_node_with_another_format_spoils_only_the_test(cluster: Cluster) -> None:
     hosts = _, other = pair(cluster)
     meet = other.supervisor._server.meet
