@@ -36,7 +36,13 @@ def test_a_wrong_endpoint_fails_at_its_own_check(cluster: Cluster) -> None:
     check(f"127.0.0.1:{http}", 4, "✗ protocol", "is the HTTP port")
     check(f"{server.endpoint},127.0.0.1:{free_port()}", 1, "✗ TCP", "✓ ports")
     check(f"{server.endpoint},{cluster.server().endpoint}", 1, "✗ state", "share no state")
-    check(f"{server.endpoint} --tls-ca system", 1, "✗ TLS", "leave tls_ca and tls_cert out")
+    check(
+        f"{server.endpoint} --tls-ca system",
+        1,
+        "✗ TLS",
+        "leave tls_ca and tls_cert out",
+        "connections_full",
+    )
 
 
 def test_wrong_credentials_fail_at_their_own_check(cluster: Cluster) -> None:

@@ -54,7 +54,7 @@ _UNNAMED = {
     Reason.TOO_FEW_NODES: "too few nodes have joined",
     Reason.LAST_CALL: "it waits a little for more nodes",
 }
-_CONNECTING = (Reason.NEWCOMERS_CONNECTING, Reason.WORLDS_FAIL)
+_CONNECTING = (Reason.NEWCOMERS_CONNECTING, Reason.WORLDS_FAIL, Reason.WARMING_UP)
 _NUMBERED = re.compile(r"(.*?)([0-9]{1,9})([^0-9]*)")
 
 
@@ -92,9 +92,10 @@ def judge(run: msg.RunStatus) -> Verdict:
     state, age_ms = _state(run, reason), _age_ms(run)
     active = run.phase in ("forming", "last_call", "live")
     age = show.duration(max(age_ms, 1_000))
+    fault = history.network_fault(found.change) if reason in _CONNECTING else ""
     if active:
         since, nodes, cause = f"for {age}", _nodes(run), _cause(run, reason)
-        if reason in _CONNECTING and (fault := history.network_fault(found.change)):
+        if fault:
             cause += f", after {fault}"
         troubled = reason not in (Reason.RUNNING, None) or run.phase != "live"
         troubled &= age_ms >= PATIENCE_MS.get(state, 0)
@@ -108,6 +109,9 @@ def judge(run: msg.RunStatus) -> Verdict:
     facts = _facts(run, reason, late_state)
     if state == "paused" and reason is Reason.STOPPING_WORKERS:
         facts.append(Fact("advice", "Look at what the workers of the late nodes are doing."))
+    elif group == "trouble" and fault:
+        advice = "Check that link and its switch port. The nodes' logs say how long they wait."
+        facts.append(Fact("advice", advice))
     elif group == "trouble" and reason is not None and reason.action:
         facts.append(Fact("advice", reason.action, f"[{reason.code}]"))
     return Verdict(state, group, since, nodes, cause, sentence, facts, late_state)

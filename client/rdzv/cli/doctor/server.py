@@ -93,7 +93,9 @@ def _check_tls(sock: socket.socket, to: Endpoint, target: Target) -> list[Findin
         )
         return [Finding("TLS", "failed", "the handshake got no answer", fix)]
     except OSError as error:
-        return [Finding("TLS", "failed", transport.reason(error), tls.ACTION)]
+        fix = "Look for connections_full in the server's log. If it is there, raise `ulimit -n`."
+        fix = fix if error.strerror == tls.HUNG_UP else tls.ACTION
+        return [Finding("TLS", "failed", transport.reason(error), fix)]
     fix = "Renew it. The server reloads it without a restart."
     found = check_expiry("TLS", "the server's", ssl.cert_time_to_seconds(own["notAfter"]), fix)
     return [found, *(one for one in map(_check_issuer, issuers) if one.result != "ok")]

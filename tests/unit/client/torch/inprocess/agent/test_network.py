@@ -401,6 +401,8 @@ def test_even_a_node_that_is_needed_gives_up_for_its_flapping_port_before_all_do
     fail(hosts)
     broken.gets(Do.RELEASE)
     assert not healthy.restarts
+    named = "the workers of b are still starting, after the network cut off b"
+    until(lambda: named in status(cluster), TIMEOUT_S, "the status says why")
     Host(cluster, "c", min_nodes=2)
     order = healthy.enters()
     assert (order.retries, order.outdated) == (0, False)
