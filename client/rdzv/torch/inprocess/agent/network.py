@@ -53,6 +53,11 @@ WATCHED_MAX = 8
 """A node that was cut off waits for any of this many others. Some may leave the job meanwhile."""
 
 
+def _only_lost_packets(result: Result) -> Result:
+    errors = {rank: error for rank, error in result.errors.items() if error == ping.TOO_LARGE}
+    return result._replace(errors=errors)
+
+
 class Network:
     """Serves one group of workers.
 
@@ -138,7 +143,15 @@ class Network:
         return partition.text if dead else ""
 
     def _decisive(self, tested: Tested) -> Tested:
-        """Before all workers give up, blame a port that flaps even if it is up just now."""
+        """Return the test to go by. A firewall may stop only the pings, so a world that connected
+        refutes them. Before all workers give up, the last suspects are blamed nevertheless.
+        """
+        targets, results = tested
+        if all(one.has_connected for one in targets):
+            found = find_partition(targets, results, self._needs)
+            if found is not None and len(found.cut_off) < len(found.kept):
+                self._last_fault = tested
+            tested = targets, [_only_lost_packets(one) for one in results]
         if find_partition(*tested, self._needs) is not None:
             self._last_fault = tested
         return (self._failures >= RETRIES_MAX and self._last_fault) or tested
@@ -232,8 +245,6 @@ class Network:
             return None
         ranks = peers_of(generation.rank, len(targets)) if own.port else []
         errors = ping.ping_all({one: targets[one] for one in ranks}, host, self._sleep)
-        if all(one.has_connected for one in targets):  # A firewall may stop only the pings.
-            errors = {rank: error for rank, error in errors.items() if error == ping.TOO_LARGE}
         results = self._gather(generation, "pinged", Result(errors, waited_s))
         return None if results is None else (targets, results)
 

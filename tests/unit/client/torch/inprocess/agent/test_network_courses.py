@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from rdzv.torch.inprocess.agent import network
 from rdzv.torch.inprocess.agent.endings import RestartError
 from rdzv.torch.inprocess.agent.partition import PingTarget, Result, peers_of
-from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S
+from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S, RETRIES_MAX
 
 pytestmark = pytest.mark.torch
 
@@ -30,6 +30,8 @@ class Course(NamedTuple):
     """For how many seconds which ranks are dead. The last phase has no end."""
     has_carrier: bool = False
     """The fault lies behind the port, so only pings show it."""
+    connects: bool = False
+    """The last world had connected before it failed."""
 
     def dead_at(self, now: float) -> set[int]:
         for seconds, dead in self.phases:
@@ -78,7 +80,8 @@ class SimulatedNetwork(network.Network):
         targets, results = [], []
         for rank in range(course.size):
             fault = "no link" if rank in dead and not course.has_carrier else ""
-            targets.append(PingTarget(f"n{rank}", has_state, fault=fault, has_trained=True))
+            target = PingTarget(f"n{rank}", has_state, fault=fault, has_trained=True)
+            targets.append(target._replace(has_connected=course.connects))
             missed = [one for one in peers_of(rank, course.size) if {rank, one} & dead]
             waited_s = self._outage.waited_s(self.now)
             results.append(Result(dict.fromkeys(missed, "timed out"), waited_s))
@@ -139,3 +142,21 @@ def test_the_last_port_gets_its_time_after_each_reboot_of_a_switch(course: Cours
     now, ranks = first_to_give_up(course)
     if ranks and now <= JOIN_TIMEOUT_S and not course.is_widespread_at(now):
         assert not any(course.is_widespread_at(now - ago) for ago in range(int(CUT_OFF_S)))
+
+
+@pytest.mark.parametrize(("dead", "blamed"), [({2}, [2]), ({0, 1, 2}, [])])
+def test_pings_that_every_world_refutes_count_at_last_if_they_single_out_a_node(
+    dead: set[int], blamed: list[int]
+) -> None:
+    """A port may flap behind its link. If no ping gets through, it is rather a firewall."""
+    given_up = []
+    for rank in range(3):
+        node = SimulatedNetwork(Course(3, 3, [(1, dead)], has_carrier=True, connects=True))
+        generation: Any = SimpleNamespace(rank=rank, ended=None)
+        for failures in range(2, RETRIES_MAX):
+            assert not node.check(generation, failures, has_state=True)
+        try:
+            assert bool(node.check(generation, RETRIES_MAX, has_state=True)) == bool(blamed)
+        except RestartError:
+            given_up.append(rank)
+    assert given_up == blamed
