@@ -87,13 +87,14 @@ def find_partition(
         has_link = not targets[group[0]].fault  # Without one, no other node could ever join it.
         return has_state and (has_link or is_enough(group)), len(group), has_link
 
-    kept = max(_groups(targets, results), key=worth)
+    groups = _groups(targets, results)
+    kept = max(groups, key=worth)
     if not (cut_off := sorted(set(range(len(targets))) - set(kept))):
         return None
     sides = [names_of([targets[rank].name for rank in side]) for side in (cut_off, kept)]
     text = "the training network separates {} from {}".format(*sides)
-    is_tie = len(cut_off) == len(kept) and not any(one.fault for one in targets)
-    if is_tie or targets[kept[0]].fault:
+    rivals = [one for one in groups if len(one) >= len(kept) and not targets[one[0]].fault]
+    if len(rivals) > 1 or targets[kept[0]].fault:
         text += ", and either side may be at fault"
     is_widespread = len(cut_off) > len(kept) or all(one.fault for one in targets)
     holders = {rank for rank, one in enumerate(targets) if one.has_state}

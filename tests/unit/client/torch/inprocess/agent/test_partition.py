@@ -185,3 +185,9 @@ def test_the_history_blames_a_node_only_if_the_test_can_tell(
     partition = judge(size, lambda *pair: 1 in pair, dead=dead)
     assert partition is not None
     assert network_fault(Mock(reason=partition.text)) == f"the network {shown}"
+
+
+def test_no_side_is_blamed_if_nobody_reaches_anybody() -> None:
+    partition = judge(3, lambda *_: True)
+    assert partition is not None
+    assert "either side may be at fault" in partition.text
