@@ -450,7 +450,7 @@ class Store(Struct, eq=False):
     """The number of refusals since the last one that was logged."""
     refusal_logged_at: float | None = None
     notified: bool = False
-    """The nodes were notified that the store is full."""
+    """The nodes were told that a limit has cut a worker off."""
 
 
 _OWN_RANK = re.compile(rb"/default_pg/\d+//(?:cpu//\d+/|cuda//UniqueNCCLID:)(?P<rank>\d{1,9})")
