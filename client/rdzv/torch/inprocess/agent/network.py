@@ -53,9 +53,14 @@ WATCHED_MAX = 8
 """A node that was cut off waits for any of this many others. Some may leave the job meanwhile."""
 
 
-def _only_lost_packets(result: Result) -> Result:
-    errors = {rank: error for rank, error in result.errors.items() if error == ping.TOO_LARGE}
-    return result._replace(errors=errors)
+def _unrefuted(targets: list[PingTarget], results: list[Result]) -> list[Result]:
+    """A firewall may stop only the pings. So after a world that connected, only the MTU counts."""
+    if not all(one.has_connected for one in targets):
+        return results
+    return [
+        Result({rank: why for rank, why in errors.items() if why == ping.TOO_LARGE}, waited_s)
+        for errors, waited_s in results
+    ]
 
 
 class Network:
@@ -125,7 +130,7 @@ class Network:
             spent_s = max(waited_s, self._skipped_s)
             is_cut_off = generation.rank in partition.cut_off
             if is_cut_off and self._is_overdue(partition, targets, spent_s):
-                raise self._ending(partition, targets)
+                raise self._ending(partition, targets, results)
             if not waited_s or time.monotonic() >= rejoin_at:
                 return partition.text  # A join also shows it in the status.
             self._wait(lambda: self._must_stop(generation), CHECK_S)
@@ -143,18 +148,15 @@ class Network:
         return partition.text if dead else ""
 
     def _decisive(self, tested: Tested) -> Tested:
-        """Return the test to go by. A firewall may stop only the pings, so a world that connected
-        refutes them. Before all workers give up, the last suspects are blamed nevertheless.
+        """Return the test to go by. Before all workers give up, the last suspects are blamed, even
+        if their port is up just now or a world has refuted their pings.
         """
-        targets, results = tested
-        if all(one.has_connected for one in targets):
-            found = find_partition(targets, results, self._needs)
-            if found is not None and len(found.cut_off) < len(found.kept):
-                self._last_fault = tested
-            tested = targets, [_only_lost_packets(one) for one in results]
-        if find_partition(*tested, self._needs) is not None:
+        proven, suspects = (tested[0], _unrefuted(*tested)), find_partition(*tested, self._needs)
+        if find_partition(*proven, self._needs) is not None:
+            self._last_fault = proven
+        elif suspects and len(suspects.cut_off) < len(suspects.kept):
             self._last_fault = tested
-        return (self._failures >= RETRIES_MAX and self._last_fault) or tested
+        return (self._failures >= RETRIES_MAX and self._last_fault) or proven
 
     @property
     def _skipped_s(self) -> float:
@@ -198,9 +200,14 @@ class Network:
         self._warn(f"{partition.text}. {text}")
         return 0.0
 
-    def _ending(self, partition: Partition, targets: list[PingTarget]) -> Exception:
-        """At a job's start this must count as a failure, or it could repeat forever."""
-        if any(one.has_state for one in targets):
+    def _ending(
+        self, partition: Partition, targets: list[PingTarget], results: list[Result]
+    ) -> Exception:
+        """At a job's start, or on a mere suspicion, this must count as a failure. It could repeat
+        forever otherwise.
+        """
+        is_proven = find_partition(targets, _unrefuted(targets, results), self._needs) is not None
+        if is_proven and any(one.has_state for one in targets):
             return RestartError(partition.text)
         self._pool.kill()
         return FailedError(partition.text)

@@ -12,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from rdzv.torch.inprocess.agent import network
-from rdzv.torch.inprocess.agent.endings import RestartError
+from rdzv.torch.inprocess.agent.endings import FailedError, RestartError
 from rdzv.torch.inprocess.agent.partition import PingTarget, Result, peers_of
 from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S, RETRIES_MAX
 
@@ -63,7 +63,7 @@ class SimulatedNetwork(network.Network):
         )
         node: Any = SimpleNamespace(client=SimpleNamespace(options=options))
         unused: Any = None
-        super().__init__(node, unused, unused, self._pass, lambda: False)
+        super().__init__(node, mock.Mock(), unused, self._pass, lambda: False)
         self.course, self.now = course, 0.0
 
     def _pass(self, _condition: object, seconds: float) -> None:
@@ -157,6 +157,6 @@ def test_pings_that_every_world_refutes_count_at_last_if_they_single_out_a_node(
             assert not node.check(generation, failures, has_state=True)
         try:
             assert bool(node.check(generation, RETRIES_MAX, has_state=True)) == bool(blamed)
-        except RestartError:
+        except FailedError:  # It counts, or a script that deadlocks would never end.
             given_up.append(rank)
     assert given_up == blamed
