@@ -79,7 +79,8 @@ def train_step(
     # A collective may raise. After the update, that would keep the caller from counting the step.
     dist.all_reduce(mean)
     optimizer.step()
-    print(f"step {step + 1} of {args.steps}: loss {mean:.4f}", flush=True)
+    # One write, or a line of torchrun could come between the text and its end.
+    print(f"step {step + 1} of {args.steps}: loss {mean:.4f}\n", end="", flush=True)
     time.sleep(max(0.0, began + args.pace - time.monotonic()))
 
 
