@@ -17,7 +17,6 @@ ALL: dict[str, type[msg.Message]] = {**msg.REQUESTS, **msg.REPLIES, **msg.PUSHES
 INT64 = (-(1 << 63), (1 << 63) - 1)
 """The limit for fields that declare none."""
 
-# Both limits are wall-clock limits of hypothesis, which a loaded machine would break.
 often = settings(max_examples=200)
 
 _PRINTABLE = st.characters(exclude_categories=("Cs", "Cc"), exclude_characters="\u2028\u2029")

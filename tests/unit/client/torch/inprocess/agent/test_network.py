@@ -2,7 +2,6 @@
 
 import dataclasses
 import socket
-import time
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -255,7 +254,7 @@ def test_a_node_that_is_cut_off_again_returns_when_its_link_holds_or_the_job_nee
     healthy.enters()
     plug(broken, WORKING)
     broken.supervisor.network.await_return(lambda: pytest.fail("it waits the first time"))
-    clock = SimpleNamespace(now=time.monotonic())
+    clock = SimpleNamespace(now=0.0)
     links = iter([WORKING] * 20 + [DEAD] + [WORKING] * 32)
 
     def sleep(_seconds: float) -> None:

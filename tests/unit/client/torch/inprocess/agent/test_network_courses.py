@@ -45,7 +45,9 @@ class Course(NamedTuple):
 
 @st.composite
 def courses(draw: st.DrawFn) -> Course:
-    size, has_carrier = draw(st.integers(3, 6)), draw(st.booleans())
+    has_carrier = draw(st.booleans())
+    # Beyond five nodes not all pairs ping each other, so the last healthy ones may look cut off.
+    size = draw(st.integers(3, 5 if has_carrier else 6))
     # If only pings show the fault, one healthy node looks like any of the dead ones.
     dead = st.sets(st.integers(0, size - 1), min_size=1).filter(lambda one: len(one) != size - 1)
     phases = draw(st.lists(st.tuples(st.integers(1, 70), dead), min_size=1, max_size=8))
