@@ -65,6 +65,11 @@ def share(step: int, batch: int) -> torch.Tensor:
     return order[part * batch : (part + 1) * batch][dist.get_rank() :: dist.get_world_size()]
 
 
+def say(line: str) -> None:
+    """Use one write, or a line of torchrun could come between the text and its end."""
+    print(f"{line}\n", end="", flush=True)
+
+
 def train_step(
     ddp: nn.Module, optimizer: torch.optim.Optimizer, step: int, args: argparse.Namespace
 ) -> None:
@@ -79,8 +84,7 @@ def train_step(
     # A collective may raise. After the update, that would keep the caller from counting the step.
     dist.all_reduce(mean)
     optimizer.step()
-    # One write, or a line of torchrun could come between the text and its end.
-    print(f"step {step + 1} of {args.steps}: loss {mean:.4f}\n", end="", flush=True)
+    say(f"step {step + 1} of {args.steps}: loss {mean:.4f}")
     time.sleep(max(0.0, began + args.pace - time.monotonic()))
 
 
@@ -89,7 +93,7 @@ def evaluate(model: nn.Module) -> None:
     if dist.get_rank() == 0:
         images, labels = dataset()
         right = model(images[TRAIN:]).argmax(1) == labels[TRAIN:]
-        print(f"finished: {right.float().mean():.1%} of unseen digits read correctly", flush=True)
+        say(f"finished: {right.float().mean():.1%} of unseen digits read correctly")
 
 
 @dataclass
@@ -121,4 +125,4 @@ class Checkpoint:
             self.model.load_state_dict(model)
             self.optimizer.load_state_dict(optimizer)
             self.progress.update(progress)
-            print(f"loaded the checkpoint of step {progress['step']}", flush=True)
+            say(f"loaded the checkpoint of step {progress['step']}")

@@ -151,10 +151,10 @@ class Network:
         """Return the test to go by. Before all workers give up, the last suspects are blamed, even
         if their port is up just now or a world has refuted their pings.
         """
-        proven, suspects = (tested[0], _unrefuted(*tested)), find_partition(*tested, self._needs)
-        if find_partition(*proven, self._needs) is not None:
+        proven, needs = (tested[0], _unrefuted(*tested)), self._needs
+        if find_partition(*proven, needs) is not None:
             self._last_fault = proven
-        elif suspects and len(suspects.cut_off) < len(suspects.kept):
+        elif (found := find_partition(*tested, needs)) and len(found.cut_off) < len(found.kept):
             self._last_fault = tested
         return (self._failures >= RETRIES_MAX and self._last_fault) or proven
 
