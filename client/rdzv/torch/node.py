@@ -75,6 +75,8 @@ class Node:
         """Elastic workers of this node have been part of a world that came up."""
         self.cut_off_at: list[float] = []
         """When the training network has cost this node its elastic workers."""
+        self.returns = 0
+        """How often in a row it has then seen that network return, and no world came up."""
         self.ended = False
         self._port: ReservedPort | None = None
         self._next_port: ReservedPort | None = None

@@ -20,7 +20,7 @@ from rdzv.torch.inprocess.agent.departure import Departure
 from rdzv.torch.inprocess.agent.endings import ClosedError, DetachedError, FailedError, RestartError
 from rdzv.torch.inprocess.agent.entry import EntryDeadline, Limit
 from rdzv.torch.inprocess.agent.joins import BackgroundJoin
-from rdzv.torch.inprocess.agent.network import Network
+from rdzv.torch.inprocess.agent.network.monitor import NetworkMonitor
 from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.agent.requests import Requests
 from rdzv.torch.inprocess.agent.retries import Retries
@@ -84,7 +84,7 @@ class Supervisor:
         self._departure = Departure(pool)
         self._stopping = Stopping(pool, lambda text: self._log(logging.WARNING, text))
         self._leaving = self._departure.of_workers
-        self.network = Network(node, pool, self._server, self._wait, self._leaving)
+        self.network = NetworkMonitor(node, pool, self._server, self._wait, self._leaving)
         self._failure = self._rejoins_for = ""
         self._spared_until = -math.inf
         """Once all ranks have completed the loop, a node that leaves restarts nobody until then.

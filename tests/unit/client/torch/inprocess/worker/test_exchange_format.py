@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
-from rdzv.torch.inprocess.agent.partition import PingTarget, Result
+from rdzv.torch.inprocess.agent.network.partition import PingTarget, Result
 from rdzv.torch.inprocess.agent.requests import Meeting
 from rdzv.torch.inprocess.agent.shapes import NodeShape
 from rdzv.torch.inprocess.checks import resuming
@@ -95,6 +95,13 @@ FORMATS[10] = FORMATS[9] | {
     "fields of the agents": [
         "role workers survivor broke trained busy late new",
         "name has_state host port fault has_connected domain has_trained",
+        "errors waited_s",
+    ],
+}
+FORMATS[11] = FORMATS[10] | {
+    "fields of the agents": [
+        "role workers survivor broke trained busy late new",
+        "name has_state host port fault has_connected domain has_trained is_returning",
         "errors waited_s",
     ],
 }

@@ -5,7 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from rdzv.torch.inprocess.agent.ping import BACKLOG, REFUSED, TcpPing, drop_pings, listen
+from rdzv.torch.inprocess.agent.network.partition import REFUSED
+from rdzv.torch.inprocess.agent.network.ping import BACKLOG, TcpPing, drop_pings, listen
 from tests.kit import netns
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until

@@ -8,11 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rdzv.cli.history import network_fault
-from rdzv.torch.inprocess.agent.partition import (
+from rdzv.torch.inprocess.agent.network.partition import (
     Needs,
     Partition,
     PingTarget,
     Result,
+    Ring,
     find_partition,
     peers_of,
 )
@@ -27,13 +28,17 @@ def judge(
     new: Collection[int] = (),
     dead: Collection[int] = (),
     min_nodes: int = 1,
+    untested: Collection[int] = (),
 ) -> Partition | None:
     targets = [
         PingTarget(f"n{rank}", rank not in new, f"10.0.0.{rank}", 1, "no link" * (rank in dead))
         for rank in range(size)
     ]
+    for rank in untested:
+        targets[rank] = targets[rank]._replace(host="", port=0)
+    ring = Ring(targets)
     results = [
-        Result({peer: "timed out" for peer in peers_of(rank, size) if fails(rank, peer)})
+        Result({peer: "timed out" for peer in ring.peers_of(rank) if fails(rank, peer)})
         for rank in range(size)
     ]
     return find_partition(targets, results, Needs(min_nodes))
@@ -75,6 +80,30 @@ def test_a_node_that_only_accepts_no_connections_is_left_out_and_named() -> None
         True,
         False,
     )
+
+
+@given(st.integers(3, 40), st.data())
+def test_nodes_that_nobody_can_ping_stay_and_hide_no_broken_one(
+    size: int, data: st.DataObject
+) -> None:
+    broken, _, _, *others = data.draw(st.permutations(range(size)))
+    untested = others[: data.draw(st.integers(0, len(others)))]
+    assert cut_off(judge(size, lambda *pair: broken in pair, untested=untested)) == [broken]
+    assert judge(size, lambda *_: False, untested=untested) is None
+
+
+def test_untested_nodes_do_not_decide_between_two_that_miss_each_other() -> None:
+    assert judge(4, lambda *_: True, untested={0, 3}) is None
+
+
+def test_the_only_node_that_is_tested_is_left_out_if_it_has_no_link() -> None:
+    assert cut_off(judge(3, lambda *_: False, dead={0}, untested={1, 2})) == [0]
+
+
+@given(st.integers(3, 100), st.data())
+def test_nodes_that_know_of_their_fault_part_no_others(size: int, data: st.DataObject) -> None:
+    dead = data.draw(st.permutations(range(size)))[data.draw(st.integers(1, size - 1)) :]
+    assert cut_off(judge(size, lambda *_: False, dead=dead)) == sorted(dead)
 
 
 def test_one_broken_pair_blames_neither() -> None:
@@ -147,7 +176,7 @@ def test_newcomers_do_not_shorten_the_wait_for_a_switch_that_has_all_of_the_stat
 
 
 def test_a_job_whose_workers_have_all_restarted_still_waits_for_the_network() -> None:
-    targets = [PingTarget(name, has_state=False, has_trained=True) for name in "ab"]
+    targets = [PingTarget(name, has_state=False, port=1, has_trained=True) for name in "ab"]
     partition = find_partition(targets, [Result({1: "timed out"}), Result({})], Needs(2))
     assert partition is not None
     assert (partition.is_awaited, partition.is_needed) == (True, True)
@@ -162,7 +191,7 @@ def test_in_a_job_that_has_trained_only_those_who_are_cut_off_pay(
     trained, dead = data.draw(ranks), data.draw(ranks)
     holders = trained - data.draw(ranks)
     targets = [
-        PingTarget("n", rank in holders, fault="x" * (rank in dead), has_trained=rank in trained)
+        PingTarget("n", rank in holders, "", 1, "x" * (rank in dead), has_trained=rank in trained)
         for rank in range(size)
     ]
     partition = find_partition(targets, [Result({})] * size, Needs())

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rdzv.engine import transport
-from rdzv.torch.inprocess.agent.partition import PingTarget
+from rdzv.torch.inprocess.agent.network.partition import REFUSED, TOO_LARGE, PingTarget
 
 PING_BYTES_MAX = 10_000
 """This fills a jumbo frame, and fits into the buffer of a connection that nobody has accepted."""
@@ -23,9 +23,6 @@ LOOK_S = 0.02
 
 BACKLOG = 128
 """A test brings at most 24 pings, and older kernels allow no more than this."""
-
-REFUSED = "connection refused"
-TOO_LARGE = "it connects, but large packets get lost; compare the MTUs"
 
 _RESETS = (errno.ECONNRESET, errno.EPIPE)
 
@@ -55,11 +52,13 @@ def ping_all(
 ) -> dict[int, str]:
     """Return the errors. A link-local address needs the name of this node's interface."""
     _, percent, interface = own_host.partition("%")
+
+    def scoped(host: str) -> str:
+        return host + percent + interface if host.startswith("fe80:") else host
+
     with contextlib.ExitStack() as stack:
         pings = {
-            rank: stack.enter_context(
-                contextlib.closing(TcpPing(one.host + percent + interface, one.port))
-            )
+            rank: stack.enter_context(contextlib.closing(TcpPing(scoped(one.host), one.port)))
             for rank, one in peers.items()
             if one.port
         }

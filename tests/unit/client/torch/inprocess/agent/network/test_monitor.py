@@ -9,16 +9,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from rdzv import interfaces
 from rdzv.blocking import Generation
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
-from rdzv.torch.inprocess.agent import isolation, network, ping
-from rdzv.torch.inprocess.agent.partition import Needs, PingTarget
-from rdzv.torch.inprocess.agent.ping import REFUSED, TOO_LARGE
+from rdzv.torch.inprocess.agent.network import isolation, monitor, ping, ruling
+from rdzv.torch.inprocess.agent.network.partition import REFUSED, TOO_LARGE, Needs, PingTarget
 from rdzv.torch.inprocess.agent.retries import Retries
 from rdzv.torch.inprocess.agent.shapes import NodeShape
 from rdzv.torch.inprocess.channel import Did, Do
 from rdzv.torch.inprocess.patience import RETRIES_MAX
+from rdzv_proto.messages import Interface
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
 from tests.unit.client.torch.inprocess.agent.hosts import Host, pair
@@ -30,9 +31,9 @@ WORKING, DEAD = TrainingAddress("127.0.0.1"), TrainingAddress(fault="ib0 has no 
 
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(network, "CHECK_S", 0.02)
+    monkeypatch.setattr(monitor, "CHECK_S", 0.02)
     monkeypatch.setattr(isolation, "CHECK_S", 0.02)
-    monkeypatch.setattr(network, "CUT_OFF_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(ruling, "CUT_OFF_S", 10 * TIMEOUT_S)
 
 
 def plug(host: Host, address: TrainingAddress) -> None:
@@ -63,7 +64,7 @@ def fail_twice(hosts: Sequence[Host]) -> None:
 
 def cut_off(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> tuple[Host, Host]:
     """Return the node that has given up, and the other one."""
-    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
     hosts = broken, healthy = pair(cluster)
     plug(broken, DEAD)
     fail_twice(hosts)
@@ -93,6 +94,21 @@ def test_a_network_that_returns_in_time_costs_no_restart_and_no_try(cluster: Clu
     assert [(one.environment["WORLD_SIZE"], one.retries) for one in orders] == [("2", 2)] * 2
 
 
+def test_the_status_forgets_an_interface_that_was_gone_once_it_is_back(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosts = _, b = pair(cluster)
+    plug(b, DEAD)
+    monkeypatch.setattr(interfaces, "in_use", lambda *_: [Interface("gloo", "ib0", "")])
+    fail_twice(hosts)
+    until(lambda: "after the network cut off b" in status(cluster), TIMEOUT_S, "it is named")
+    assert "matches no interface" in status(cluster)
+    monkeypatch.setattr(interfaces, "in_use", lambda *_: [])
+    plug(b, WORKING)
+    assert [host.enters().retries for host in hosts] == [2, 2]
+    assert "matches no interface" not in status(cluster)
+
+
 def test_the_last_port_of_a_switch_that_reboots_gets_its_own_time(cluster: Cluster) -> None:
     hosts = a, b = pair(cluster)
     for host in hosts:
@@ -100,8 +116,8 @@ def test_the_last_port_of_a_switch_that_reboots_gets_its_own_time(cluster: Clust
     fail_twice(hosts)
     until(lambda: "separates b from a" in cluster.servers[0].log, TIMEOUT_S, "the server knows")
     for host in hosts:
-        host.node.client.options = dataclasses.replace(host.node.client.options, join_timeout_s=1e6)
-        host.supervisor.network._outage._changed_at -= 10 * TIMEOUT_S
+        host.supervisor.network._judge._longest_s = 1e6
+        host.supervisor.network._judge.outage._changed_at -= 10 * TIMEOUT_S
     plug(a, WORKING)
     stays(lambda: not (a.has_order or b.has_order), 0.5, "the job waits for b")
     plug(b, WORKING)
@@ -116,7 +132,7 @@ def test_a_test_that_the_server_has_held_up_throws_nobody_out(cluster: Cluster) 
 
     def last_look() -> TrainingAddress:
         for host in hosts:
-            host.supervisor.network._outage._changed_at -= 10 * TIMEOUT_S
+            host.supervisor.network._judge.outage._changed_at -= 10 * TIMEOUT_S
         plug(b, WORKING)
         return DEAD
 
@@ -127,7 +143,7 @@ def test_a_test_that_the_server_has_held_up_throws_nobody_out(cluster: Cluster) 
 def test_at_the_start_only_the_node_without_a_link_fails_and_then_waits(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
     cluster.server()
     hosts = broken, healthy = Host(cluster, "a"), Host(cluster, "b")
     monkeypatch.setattr(broken.pool, "kill", lambda: None)  # The test is its worker.
@@ -149,7 +165,7 @@ def test_at_the_start_only_the_node_without_a_link_fails_and_then_waits(
 def test_a_world_that_has_connected_refutes_a_ping_that_has_not(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, connects: bool, error: str
 ) -> None:
-    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
     monkeypatch.setattr(ping, "ping_all", lambda peers, *_: dict.fromkeys(peers, error))
     hosts = a, _ = pair(cluster)
     fail(hosts)
@@ -164,7 +180,7 @@ def test_a_world_that_has_connected_refutes_a_ping_that_has_not(
 
 
 def test_a_long_wait_is_reported_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(network, "REPORT_S", 0.05)
+    monkeypatch.setattr(monitor, "REPORT_S", 0.05)
     hosts = pair(cluster)
     plug(hosts[1], DEAD)
     fail_twice(hosts)
@@ -182,7 +198,7 @@ def test_the_failure_of_the_world_in_which_the_workers_started_counts() -> None:
 def test_a_node_that_the_job_needs_gives_up_only_for_a_spare(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
     cluster.server()
     hosts = broken, healthy = [Host(cluster, name, min_nodes=2) for name in "ab"]
     for host in hosts:
@@ -199,7 +215,7 @@ def test_the_next_workers_of_a_node_know_that_it_has_trained(cluster: Cluster) -
     host, _ = pair(cluster)
     until(lambda: host.node.has_trained, TIMEOUT_S, "the node has trained")
     server = Mock()
-    later = network.Network(host.node, host.pool, server, lambda *_: None, lambda: False)
+    later = monitor.NetworkMonitor(host.node, host.pool, server, lambda *_: None, lambda: False)
     cluster.callback(later.close)
     later.check(Mock(ended=None), 2, has_state=False)
     (_, _, target), _ = server.meet.call_args
@@ -327,7 +343,7 @@ def test_a_node_whose_own_pings_pass_a_firewall_does_not_return_at_once(
     def ping_all(peers: dict[int, PingTarget], *_: object) -> dict[int, str]:
         return {rank: "timed out" for rank, peer in peers.items() if peer.name == "b"}
 
-    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
     monkeypatch.setattr(ping, "ping_all", ping_all)
     hosts = _, closed = pair(cluster)
     fail(hosts)
@@ -365,7 +381,7 @@ def test_a_node_whose_port_flaps_gives_up_before_all_do(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     hosts = a, b = pair(cluster)
-    for _ in range(network.FLAPPING_WORLDS - 1):
+    for _ in range(ruling.FLAPPING_WORLDS - 1):
         fail(hosts)
         for host in hosts:
             host.enters()
@@ -380,7 +396,7 @@ def test_a_node_whose_port_flaps_gives_up_before_all_do(
 def test_even_a_node_that_is_needed_gives_up_for_its_flapping_port_before_all_do(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, at_last: TrainingAddress
 ) -> None:
-    monkeypatch.setattr(network, "CUT_OFF_S", 0.1)
+    monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
     cluster.server()
     hosts = healthy, broken = [Host(cluster, name, min_nodes=2) for name in "ab"]
     for _ in range(RETRIES_MAX - 1):
@@ -422,6 +438,29 @@ def test_a_node_whose_link_dies_again_as_it_returns_uses_up_no_restart(
     fail(hosts)
     assert holder.enters().environment["WORLD_SIZE"] == ("1" if has_trained else "2")
     until(lambda: back.restarts is has_trained, TIMEOUT_S, "it asks for a free restart")
+
+
+def test_a_node_counts_as_returning_only_a_few_times_after_it_saw_the_network_return(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor, "probation_s", lambda *_: 0.0)
+    broken, healthy = cut_off(cluster, monkeypatch)
+    healthy.enters()
+    server = Mock()
+    later = monitor.NetworkMonitor(broken.node, broken.pool, server, lambda *_: None, lambda: False)
+    cluster.callback(later.close)
+
+    def comes_as_returning(address: TrainingAddress) -> bool:
+        plug(broken, address)
+        broken.supervisor.network.await_return(lambda: True)
+        later.check(Mock(ended=None), 2, has_state=False)
+        return bool(server.meet.call_args.args[2].is_returning)
+
+    assert not comes_as_returning(DEAD)
+    said = [comes_as_returning(WORKING) for _ in range(monitor.RETURNS_MAX + 1)]
+    assert said == [True] * monitor.RETURNS_MAX + [False]
+    later.note_success()
+    assert comes_as_returning(WORKING)
 
 
 def test_a_node_with_another_format_spoils_only_the_test(cluster: Cluster) -> None:

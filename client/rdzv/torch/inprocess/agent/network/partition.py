@@ -7,6 +7,12 @@ from typing import NamedTuple
 from rdzv.torch.inprocess.agent.shapes import names_of
 from rdzv_proto import bounds
 
+REFUSED = "connection refused"
+TOO_LARGE = "it connects, but large packets get lost; compare the MTUs"
+
+PEERS_MAX = 24
+"""A ring of 4,096 nodes gives each this many peers. In a small job, each can ping all others."""
+
 
 class PingTarget(NamedTuple):
     """What a node tells the others before the test."""
@@ -23,6 +29,8 @@ class PingTarget(NamedTuple):
     domain: str = ""
     has_trained: bool = False
     """These or earlier workers of the node have, so its settings are right."""
+    is_returning: bool = False
+    """It was cut off, and started these workers because its pings got through again."""
 
 
 class Result(NamedTuple):
@@ -70,8 +78,23 @@ def peers_of(rank: int, size: int) -> list[int]:
     """Return the ranks at the distances 1, 2, 4, … on a ring. So each pair is tested both ways, and
     a healthy node stays linked to the others unless nearly all of its peers are broken.
     """
+    if size <= PEERS_MAX + 1:
+        return [one for one in range(size) if one != rank]
     distances = [1 << power for power in range((size // 2).bit_length())]
     return sorted({(rank + sign * one) % size for one in distances for sign in (1, -1)})
+
+
+class Ring:
+    """The nodes that ping each other. Any other would hide a fault, or part two healthy nodes."""
+
+    def __init__(self, targets: list[PingTarget]) -> None:
+        self.ranks = [rank for rank, one in enumerate(targets) if one.port and not one.fault]
+        self._places = {rank: place for place, rank in enumerate(self.ranks)}
+
+    def peers_of(self, rank: int) -> list[int]:
+        if rank not in self._places:
+            return []
+        return [self.ranks[one] for one in peers_of(self._places[rank], len(self.ranks))]
 
 
 def find_partition(
@@ -87,7 +110,7 @@ def find_partition(
         has_link = not targets[group[0]].fault  # Without one, no other node could ever join it.
         return has_state and (has_link or is_enough(group)), len(group), has_link
 
-    groups = _groups(targets, results)
+    groups = _with_untested(targets, _groups(targets, results))
     kept = max(groups, key=worth)
     if not (cut_off := sorted(set(range(len(targets))) - set(kept))):
         return None
@@ -111,24 +134,36 @@ def find_partition(
 
 
 def _groups(targets: list[PingTarget], results: list[Result]) -> list[list[int]]:
-    """Return the groups of nodes that are linked, directly or through others."""
+    """Return the groups of tested nodes that are linked, directly or through others."""
 
     def are_linked(one: int, other: int) -> bool:
-        has_fault = targets[one].fault or targets[other].fault
-        return not (has_fault or other in results[one].errors or one in results[other].errors)
+        return other not in results[one].errors and one not in results[other].errors
 
-    groups, seen = [], set[int]()
-    for first in range(len(targets)):
+    ring, seen = Ring(targets), set[int]()
+    groups = [[rank] for rank, one in enumerate(targets) if one.fault]
+    for first in ring.ranks:
         if first in seen:
             continue
         group = [first]
         seen.add(first)
         for rank in group:  # It grows meanwhile.
-            new = [one for one in peers_of(rank, len(targets)) if one not in seen]
+            new = [one for one in ring.peers_of(rank) if one not in seen]
             group += (linked := [one for one in new if are_linked(rank, one)])
             seen.update(linked)
         groups.append(sorted(group))
-    return groups
+    return sorted(groups)
+
+
+def _with_untested(targets: list[PingTarget], groups: list[list[int]]) -> list[list[int]]:
+    """They go with the largest group that has a link. Without one, they leave all such in doubt."""
+    if not (untested := set(range(len(targets))).difference(*groups)):
+        return groups
+    linked = [one for one in groups if not targets[one[0]].fault]
+    most = max(map(len, linked), default=0)
+    largest = [one for one in linked if len(one) == most]
+    return sorted(
+        [sorted(untested.union(*largest)), *(one for one in groups if one not in largest)]
+    )
 
 
 def _evidence(targets: list[PingTarget], results: list[Result], kept: set[int]) -> str:

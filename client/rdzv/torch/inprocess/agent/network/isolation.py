@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
-from rdzv.torch.inprocess.agent import ping
-from rdzv.torch.inprocess.agent.partition import Needs, PingTarget
+from rdzv.torch.inprocess.agent.network import ping
+from rdzv.torch.inprocess.agent.network.partition import REFUSED, Needs, PingTarget
 from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S
 from rdzv_proto.messages import MemberPage
 
@@ -48,13 +48,14 @@ class Isolation(NamedTuple):
         is_refused: Callable[[], bool],
         members: Callable[[], MemberPage | None],
         warn: Callable[[str], None],
-    ) -> None:
-        """Return when new workers are worth a try. Raise if the node's own link stays dead.
+    ) -> bool:
+        """Wait until new workers are worth a try. Raise if the node's own link stays dead.
 
-        Unless the job needs it, the node must first reach them for `steady_s` without a break.
+        Return True if it reaches the others. Unless the job needs it, the node must first do so
+        for `steady_s` without a break.
         """
         if not steady_s and self._is_over():
-            return
+            return True
         if not self.sees_fault:
             limit_s /= 2  # Others that wait for this node give up after the whole time.
         warn(self._plan(limit_s, steady_s))
@@ -62,20 +63,21 @@ class Isolation(NamedTuple):
         while time.monotonic() < deadline:
             time.sleep(CHECK_S)
             if is_refused():
-                return
+                return back_at < math.inf
             is_back, now = self._is_over(), time.monotonic()
             back_at = min(back_at, now) if is_back else math.inf
             if now >= back_at + steady_s:
-                return
+                return True
             if now >= ask_at and not self.address().fault:
                 ask_at, page = now + ASK_S, members()
                 if self._have_left(page) or (is_back and self._is_needed(page)):
-                    return
+                    return is_back
         if fault := self.address().fault:  # Silence proves less: the fault may be theirs.
             raise JoinTimeout(
                 f"on this node, {fault}, and it has waited {limit_s:g} s for that (join_timeout)",
                 "Check its cable and its switch port, and start this node again.",
             )
+        return back_at < math.inf
 
     def _plan(self, limit_s: float, steady_s: float) -> str:
         if not self.sees_fault:
@@ -108,4 +110,4 @@ class Isolation(NamedTuple):
             return False
         peers = dict(enumerate(one for one in self.unreached if one.port))
         errors = ping.ping_all(peers, host, time.sleep)
-        return not peers or any(errors.get(one, ping.REFUSED) == ping.REFUSED for one in peers)
+        return not peers or any(errors.get(one, REFUSED) == REFUSED for one in peers)

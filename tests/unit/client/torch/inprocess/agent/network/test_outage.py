@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv.torch.inprocess.agent.outage import Extent, Outage
+from rdzv.torch.inprocess.agent.network.outage import Extent, Outage
 
 pytestmark = pytest.mark.torch
 

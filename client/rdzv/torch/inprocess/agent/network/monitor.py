@@ -1,0 +1,206 @@
+"""Runs the tests of the training network, and does what their ruling says."""
+
+import contextlib
+import logging
+import math
+import socket
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+import msgspec
+
+from rdzv import interfaces
+from rdzv.blocking import Generation
+from rdzv.torch.inprocess.agent.endings import FailedError, RestartError
+from rdzv.torch.inprocess.agent.network import ping
+from rdzv.torch.inprocess.agent.network.isolation import Isolation, probation_s
+from rdzv.torch.inprocess.agent.network.partition import (
+    REFUSED,
+    Needs,
+    PingTarget,
+    Result,
+    Ring,
+)
+from rdzv.torch.inprocess.agent.network.ruling import Findings, Judge, Remedy, Ruling
+from rdzv.torch.inprocess.agent.pool import Pool
+from rdzv.torch.inprocess.agent.requests import Meeting, Requests
+from rdzv.torch.inprocess.agent.shapes import payloads
+from rdzv.torch.inprocess.channel import Did
+from rdzv.torch.inprocess.patience import CHECK_S
+from rdzv.torch.node import Node
+from rdzv_proto.messages import MemberPage, Members, Released
+
+T = TypeVar("T", PingTarget, Result)
+
+Wait = Callable[[Callable[[], object], float], object]
+"""Waits until a condition holds, or for so many seconds."""
+
+REPORT_S = 60.0
+"""A long wait makes a new generation this often, so that a restarted server learns of it too."""
+
+WATCHED_MAX = 8
+"""A node that was cut off waits for any of this many others. Some may leave the job meanwhile."""
+
+RETURNS_MAX = 3
+"""A node whose pings recover so often, and whose workers never do, has another fault."""
+
+
+class NetworkMonitor:
+    """Serves one group of workers.
+
+    Args:
+        wait: It raises if the workers cannot go on.
+        is_leaving: A node that is leaving has no time for a test.
+    """
+
+    def __init__(
+        self, node: Node, pool: Pool, server: Requests, wait: Wait, is_leaving: Callable[[], object]
+    ) -> None:
+        self._node, self._pool, self._server = node, pool, server
+        self._wait, self._is_leaving = wait, is_leaving
+        self._listener: socket.socket | None = None
+        """It stays open after a test. A node that is cut off pings it until it is back."""
+        self._host, self._is_testing = "", False
+        options = node.client.options
+        self._needs = Needs(options.min_nodes, options.node_unit)
+        self._judge = Judge(self._needs, options.join_timeout_s)
+        self._isolation: Isolation | None = None
+        self._rejoins_for = ""
+        """A join reports the node's interfaces. One that was made while they were down is stale."""
+
+    def note_success(self) -> None:
+        self._node.has_trained, self._node.returns = True, 0
+        self._judge.forget_outage()
+        self._rejoins_for, self._isolation = "", None
+
+    def serve(self) -> None:
+        """Call this every few seconds. The few pings of a test are best left alone."""
+        if self._listener is not None and not self._is_testing:
+            ping.drop_pings(self._listener)
+
+    def close(self) -> None:
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
+
+    def check(self, generation: Generation, failures: int, *, has_state: bool) -> str:
+        """Wait while the job needs a node that is cut off. Raise if this one must give up for that.
+
+        Return a reason to join again, or nothing if the workers should try this world. `failures`
+        counts the worlds in a row that have failed.
+        """
+        self._judge.begin(failures)
+        self._is_testing = True
+        try:
+            return self._await_network(generation, has_state)
+        finally:
+            self._is_testing = False
+
+    def await_return(self, is_refused: Callable[[], bool]) -> None:
+        """Call this before new workers start."""
+        if self._isolation is not None:
+            node, now = self._node, time.monotonic()
+            limit_s = node.client.options.join_timeout_s
+            steady_s = probation_s(node.cut_off_at, now, limit_s)
+            node.cut_off_at.append(now)
+            is_back = self._isolation.await_end(
+                limit_s, steady_s, is_refused, self._members, self._warn
+            )
+            node.returns = node.returns + 1 if is_back else 0
+
+    def _await_network(self, generation: Generation, has_state: bool) -> str:
+        rejoin_at = time.monotonic() + REPORT_S
+        while (findings := self._test(generation, has_state)) is not None:
+            if (ruling := self._judge.decide(time.monotonic(), findings)) is None:
+                reason, self._rejoins_for, self._isolation = self._rejoins_for, "", None
+                return reason
+            remedy = self._act_on(ruling, generation.rank)
+            if remedy is not Remedy.WAIT or time.monotonic() >= rejoin_at:
+                return "" if remedy is Remedy.TRY else ruling.reason
+            self._wait(lambda: self._must_stop(generation), CHECK_S)
+        is_holding = self._judge.outage.has_begun and self._must_stop(generation)
+        return "the training network was being tested" if is_holding else ""
+
+    def _act_on(self, ruling: Ruling, rank: int) -> Remedy:
+        """Raise if this node must give up its workers."""
+        self._isolation = self._isolate(ruling, rank) if ruling.is_left_out(rank) else None
+        if any(one.fault for one in ruling.findings.targets):
+            self._rejoins_for = ruling.reason
+        if ruling.warning:
+            self._warn(ruling.warning)
+        size = len(ruling.findings.targets)
+        spares = self._spare_domains(size) if ruling.yields_to_spares(rank) else []
+        if (remedy := ruling.remedy(rank, spares)) is Remedy.RESTART:
+            raise RestartError(ruling.reason)
+        if remedy is Remedy.FAIL:
+            self._pool.kill()
+            raise FailedError(ruling.reason)
+        return remedy
+
+    def _isolate(self, ruling: Ruling, rank: int) -> Isolation:
+        targets, results = ruling.findings
+        watched = [targets[one] for one in ruling.partition.kept[:WATCHED_MAX]]
+        sees_fault = bool(targets[rank].fault or {*results[rank].errors.values()} - {REFUSED})
+        return Isolation(watched, sees_fault, self._needs, self._address)
+
+    def _spare_domains(self, world_size: int) -> list[str]:
+        page = self._server.ask(Members(run=self._node.engine.run, offset=world_size))
+        self._wait(page.is_set, ping.PING_S)
+        others = page.value.members if isinstance(page.value, MemberPage) else []
+        return [one.domain for one in others if one.state == "standby" and not one.drained]
+
+    def _test(self, generation: Generation, has_state: bool) -> Findings | None:
+        """Return None if the nodes do not all meet."""
+        # Take the time first. If the server is slow, the test says nothing about a later time.
+        waited_s = self._judge.outage.waited_s(time.monotonic())
+        (host, fault), options = self._address(), self._node.client.options
+        port, has_connected = self._listen(host), not self._pool.silent(Did.CONNECT, Did.RESTORE)
+        own = PingTarget(
+            options.node_id, has_state, host.partition("%")[0], port, fault, has_connected,
+            options.domain, self._node.has_trained, 0 < self._node.returns <= RETURNS_MAX,
+        )  # fmt: skip
+        if (targets := self._gather(generation, "addresses", own)) is None:
+            return None
+        ranks = Ring(targets).peers_of(generation.rank)
+        errors = ping.ping_all({one: targets[one] for one in ranks}, host, self._sleep)
+        results = self._gather(generation, "pinged", Result(errors, waited_s))
+        return None if results is None else Findings(targets, results)
+
+    def _address(self) -> interfaces.TrainingAddress:
+        return interfaces.training_address(self._pool.workers[0].place.interfaces)
+
+    def _listen(self, host: str) -> int:
+        """Return the port, or 0. A node that has just given up still pings the last one."""
+        if host != self._host:
+            self.close()
+        with contextlib.suppress(OSError):
+            if host:
+                self._listener, self._host = self._listener or ping.listen(host), host
+                ping.drop_pings(self._listener)
+                return int(self._listener.getsockname()[1])
+        return 0
+
+    def _gather(self, generation: Generation, name: Meeting, own: T) -> list[T] | None:
+        if self._must_stop(generation):
+            return None
+        meeting = self._server.meet(generation, name, own)
+        self._wait(lambda: meeting.is_set() or self._must_stop(generation), math.inf)
+        if isinstance(meeting.value, Released):
+            with contextlib.suppress(msgspec.ValidationError):  # A node has another format.
+                return payloads(meeting.value, type(own))
+        return None
+
+    def _must_stop(self, generation: Generation) -> bool:
+        return bool(generation.ended or self._is_leaving())
+
+    def _members(self) -> MemberPage | None:
+        reply = self._server.ask(Members(run=self._node.engine.run))
+        reply.wait(ping.PING_S)
+        return reply.value if isinstance(reply.value, MemberPage) else None
+
+    def _sleep(self, seconds: float) -> None:
+        self._wait(lambda: False, seconds)
+
+    def _warn(self, text: str) -> None:
+        self._node.engine.log.log(logging.WARNING, "rdzv[%s] %s", self._node.engine.run, text)
