@@ -104,3 +104,21 @@ def test_the_training_address_is_that_of_the_backend_and_is_never_guessed(
     found = interfaces.training_address(interfaces.settings_of(backend, environ))
     assert (found.host, bool(found.fault)) == (host, bool(fault))
     assert fault in found.fault
+
+
+@pytest.mark.parametrize(
+    ("earlier", "present", "is_lost"),
+    [
+        ("10.1.0.3", "fe80::1/64", True),
+        ("10.1.0.3", "169.254.7.7/16 fd00::3/64 fe80::1/64", True),
+        ("fd00::3", "fe80::1/64", True),
+        ("10.1.0.3", "10.1.0.99/24 fe80::1/64", False),
+        ("fe80::1%ib0", "10.1.0.3/24 fe80::1/64", False),
+    ],
+)
+def test_an_address_that_has_worked_is_lost_if_only_other_kinds_are_left(
+    monkeypatch: pytest.MonkeyPatch, earlier: str, present: str, is_lost: bool
+) -> None:
+    monkeypatch.setattr(interfaces, "addresses", lambda *_: [("ib0", a) for a in present.split()])
+    found = interfaces.training_address({"NCCL_SOCKET_IFNAME": "ib0"}, earlier)
+    assert found.fault == (f"the interface ib0 has lost its address {earlier}" if is_lost else "")

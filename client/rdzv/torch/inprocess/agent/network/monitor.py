@@ -71,6 +71,7 @@ class NetworkMonitor:
 
     def note_success(self) -> None:
         self._node.has_trained, self._node.returns = True, 0
+        self._node.trained_at = interfaces.training_address(self._settings).host
         self._judge.forget_outage()
         self._rejoins_for, self._isolation = "", None
 
@@ -168,7 +169,11 @@ class NetworkMonitor:
         return None if results is None else Findings(targets, results)
 
     def _address(self) -> interfaces.TrainingAddress:
-        return interfaces.training_address(self._pool.workers[0].place.interfaces)
+        return interfaces.training_address(self._settings, self._node.trained_at)
+
+    @property
+    def _settings(self) -> dict[str, str]:
+        return self._pool.workers[0].place.interfaces
 
     def _listen(self, host: str) -> int:
         """Return the port, or 0. A node that has just given up still pings the last one."""

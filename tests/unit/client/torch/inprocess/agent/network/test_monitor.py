@@ -109,6 +109,25 @@ def test_the_status_forgets_an_interface_that_was_gone_once_it_is_back(
     assert "matches no interface" not in status(cluster)
 
 
+def test_the_job_waits_if_all_nodes_lose_the_address_that_they_have_trained_with(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows = [("ib0", "127.0.0.1/8"), ("ib0", "::1/128")]
+    monkeypatch.setattr(interfaces, "addresses", lambda *_: [*rows])
+    monkeypatch.setattr(monitor.NetworkMonitor, "_settings", {"GLOO_SOCKET_IFNAME": "ib0"})
+    hosts = pair(cluster)
+    until(lambda: all(one.node.trained_at for one in hosts), TIMEOUT_S, "both have trained")
+    lost = rows.pop(0)
+    fail(hosts)
+    for host in hosts:
+        host.gets(Do.ENTER)
+        host.say(Did.ENTER)
+    fail(hosts)
+    until(lambda: "lost its address 127.0.0.1" in cluster.servers[0].log, TIMEOUT_S, "it is found")
+    rows.insert(0, lost)
+    assert [host.enters().retries for host in hosts] == [2, 2]
+
+
 def test_the_last_port_of_a_switch_that_reboots_gets_its_own_time(cluster: Cluster) -> None:
     hosts = a, b = pair(cluster)
     for host in hosts:
