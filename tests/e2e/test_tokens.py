@@ -4,10 +4,12 @@ import os
 import socket
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 from msgspec.structs import replace
 
+from rdzv.cli.admin import Admin
 from rdzv.credentials import Credentials
 from rdzv_proto import codec
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
@@ -20,6 +22,7 @@ from tests.kit.cluster import Cluster
 from tests.kit.keys import Keys
 from tests.kit.processes import execute
 from tests.kit.server import Server, refusal
+from tests.kit.wait import TIMEOUT_S
 
 
 class Guarded:
@@ -147,6 +150,15 @@ def test_both_tokens_are_valid_only_during_a_rotation(cluster: Cluster, guarded:
     run = server.status("job")
     assert run.participants == 1, "existing members stay"
     assert "run=job " in server.logged("token_removed")
+
+
+def test_the_log_names_a_tool_that_outlives_its_token(guarded: Guarded) -> None:
+    keys, server = guarded.keys, guarded.server
+    credentials = Credentials(token_file=str(keys.file(guarded.master)))
+    with closing(Admin(server.endpoint, TIMEOUT_S, credentials=credentials)):
+        keys.rewrite(guarded.file, keys.master()[0])
+        server.reload()
+        assert "tools keep their rights" in server.logged("token_removed")
 
 
 @pytest.mark.slow

@@ -163,10 +163,18 @@ class NetworkMonitor:
         )  # fmt: skip
         if (targets := self._gather(generation, "addresses", own)) is None:
             return None
-        ranks = Ring(targets).peers_of(generation.rank)
-        errors = ping.ping_all({one: targets[one] for one in ranks}, host, self._sleep)
-        results = self._gather(generation, "pinged", Result(errors, waited_s))
+        result = self._ping(generation, targets, host)._replace(waited_s=waited_s)
+        results = self._gather(generation, "pinged", result)
         return None if results is None else Findings(targets, results)
+
+    def _ping(self, generation: Generation, targets: list[PingTarget], host: str) -> Result:
+        """If a job has never trained, MASTER_ADDR is rather wrong on all nodes."""
+        peers = {one: targets[one] for one in Ring(targets).peers_of(generation.rank)}
+        errors, master = ping.ping_all(peers, host, self._sleep), generation.master
+        has_trained = any(one.has_trained for one in targets)
+        if has_trained and 0 in peers and 0 not in errors and not self._node.server_store:
+            return Result(errors, missed_master=ping.master(master.host, master.port, self._sleep))
+        return Result(errors)
 
     def _address(self) -> interfaces.TrainingAddress:
         return interfaces.training_address(self._settings, self._node.trained_at)

@@ -40,6 +40,11 @@ class Result(NamedTuple):
     """Why it did not reach some of its peers, by their group rank."""
     waited_s: float = 0.0
     """How long the job had waited for the nodes that are cut off when this test began."""
+    missed_master: str = ""
+    """The MASTER_ADDR that it did not reach, and why. That may be on another network."""
+
+    def misses(self, rank: int) -> bool:
+        return rank in self.errors or (rank == 0 and bool(self.missed_master))
 
 
 bounds.decoder(PingTarget)
@@ -137,7 +142,7 @@ def _groups(targets: list[PingTarget], results: list[Result]) -> list[list[int]]
     """Return the groups of tested nodes that are linked, directly or through others."""
 
     def are_linked(one: int, other: int) -> bool:
-        return other not in results[one].errors and one not in results[other].errors
+        return not (results[one].misses(other) or results[other].misses(one))
 
     ring, seen = Ring(targets), set[int]()
     groups = [[rank] for rank, one in enumerate(targets) if one.fault]
@@ -169,9 +174,12 @@ def _with_untested(targets: list[PingTarget], groups: list[list[int]]) -> list[l
 def _evidence(targets: list[PingTarget], results: list[Result], kept: set[int]) -> str:
     if broken := next((one for one in targets if one.fault), None):
         return f"on {broken.name}, {broken.fault}"
-    return next(
-        f"{targets[rank].name} did not reach {targets[peer].host} ({error})"
+    rank, peer = next(
+        (rank, peer)
         for rank, result in enumerate(results)
-        for peer, error in result.errors.items()
-        if (rank in kept) != (peer in kept)
+        for peer in (*result.errors, 0)
+        if result.misses(peer) and (rank in kept) != (peer in kept)
     )
+    errors, _, master = results[rank]
+    missed = f"{targets[peer].host} ({errors[peer]})" if peer in errors else f"MASTER_ADDR {master}"
+    return f"{targets[rank].name} did not reach {missed}"

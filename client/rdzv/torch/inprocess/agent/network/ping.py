@@ -68,6 +68,19 @@ def ping_all(
     return {rank: one.error for rank, one in pings.items() if one.error}
 
 
+def master(host: str, port: int, sleep: Callable[[float], None]) -> str:
+    """Return the host and the error, or nothing. A refusal is normal before a world begins.
+
+    A name is not tested, because its lookup could block.
+    """
+    try:
+        _address(host, port)
+    except (OSError, UnicodeError):
+        return ""
+    error = ping_all({0: PingTarget("", False, host, port)}, "", sleep).get(0, REFUSED)
+    return "" if error == REFUSED else f"{host} ({error})"
+
+
 class TcpPing:
     """One attempt, which never blocks. Call `is_over` until it is true or the time is up."""
 

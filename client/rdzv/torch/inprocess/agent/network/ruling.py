@@ -55,7 +55,7 @@ class Findings(NamedTuple):
             return self
         results = [
             Result({rank: why for rank, why in errors.items() if why == TOO_LARGE}, waited_s)
-            for errors, waited_s in self.results
+            for errors, waited_s, _ in self.results
         ]
         return Findings(self.targets, results)
 

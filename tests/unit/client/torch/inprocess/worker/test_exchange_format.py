@@ -102,7 +102,7 @@ FORMATS[11] = FORMATS[10] | {
     "fields of the agents": [
         "role workers survivor broke trained busy late new",
         "name has_state host port fault has_connected domain has_trained is_returning",
-        "errors waited_s",
+        "errors waited_s missed_master",
     ],
 }
 

@@ -128,6 +128,22 @@ def test_the_job_waits_if_all_nodes_lose_the_address_that_they_have_trained_with
     assert [host.enters().retries for host in hosts] == [2, 2]
 
 
+def test_the_job_waits_for_a_master_addr_that_nobody_reaches(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosts = pair(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr(ping, "master", lambda host, *_: f"{host} (timed out)")
+        fail(hosts)
+        for host in hosts:
+            host.gets(Do.ENTER)
+            host.say(Did.ENTER)
+        fail(hosts)
+        found = "b did not reach MASTER_ADDR"
+        until(lambda: found in cluster.servers[0].log, TIMEOUT_S, "the server knows")
+    assert [host.enters().retries for host in hosts] == [2, 2]
+
+
 def test_the_last_port_of_a_switch_that_reboots_gets_its_own_time(cluster: Cluster) -> None:
     hosts = a, b = pair(cluster)
     for host in hosts:

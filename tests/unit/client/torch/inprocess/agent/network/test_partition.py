@@ -106,6 +106,17 @@ def test_nodes_that_know_of_their_fault_part_no_others(size: int, data: st.DataO
     assert cut_off(judge(size, lambda *_: False, dead=dead)) == sorted(dead)
 
 
+@pytest.mark.parametrize("size", [3, 64])
+def test_a_rank_0_whose_store_nobody_reaches_is_left_out(size: int) -> None:
+    targets = [PingTarget(f"n{rank}", True, "10.1.0.1", 1) for rank in range(size)]
+    missed = Result({}, missed_master="10.0.0.1 (timed out)")
+    results = [missed if rank in peers_of(0, size) else Result({}) for rank in range(size)]
+    partition = find_partition(targets, results, Needs())
+    assert partition is not None
+    assert partition.cut_off == [0]
+    assert partition.text.endswith(": n1 did not reach MASTER_ADDR 10.0.0.1 (timed out)")
+
+
 def test_one_broken_pair_blames_neither() -> None:
     assert judge(3, lambda *pair: {*pair} == {0, 1}) is None
 
