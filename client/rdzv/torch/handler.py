@@ -172,7 +172,7 @@ class RdzvHandler(RendezvousHandler):
         self._settings = settings
         self._node = Node(client, local_addr or "")
         self._node.reserve_port()  # now, before other nodes are waiting for this one
-        self._was_in_world, self._crashing_since = False, math.inf
+        self._started_in_world, self._crashing_since = False, math.inf
         self._export = WorkerExport(client)
         self._finished = False
         self._finish_confirmed = False
@@ -320,6 +320,11 @@ class RdzvHandler(RendezvousHandler):
             log.info("rdzv[%s] the workers of this node ran and succeeded", self._run)
         return True
 
+    @property
+    def _was_in_world(self) -> bool:
+        """Workers that have warmed up have not taken part until they get the state."""
+        return self._started_in_world or self._node.has_trained
+
     def _not_needed(self, done: RunFinished) -> BaseException:
         """Choose how a standby exits. A scheduler takes code 0 as success, so it needs proof.
 
@@ -340,7 +345,7 @@ class RdzvHandler(RendezvousHandler):
                 "its own --rdzv-id."
             )
             return self._torch_error(RunFinished(done.message, advice))
-        elif done.same_launch and launch is not None:
+        elif done.same_launch and launch is not None and launch.job:
             why = f"it was a spare of the same scheduler job ({launch.job}) and was not needed"
         else:
             advice = (
@@ -423,7 +428,7 @@ class RdzvHandler(RendezvousHandler):
 
     def _publish(self, generation: Generation, workers: Workers | None) -> endpoint.Endpoint:
         """Make a generation known, and return MASTER_ADDR and MASTER_PORT."""
-        self._was_in_world = True
+        self._started_in_world |= workers is None
         # All nodes wait for the supervisor's thread, so a blocked terminal must not stop it.
         write = log.log if workers is None else self._node.engine.log.log
         write(
@@ -546,6 +551,7 @@ class RdzvHandler(RendezvousHandler):
             rank, failure = error.get_first_failure()
             # torch knows only the rank at the start, and an elastic worker's may have changed.
             is_elastic = self._supervisor is not None and self._supervisor.had_workers
+            is_elastic |= self._warm_up_port is not None
             who = f"local rank {failure.local_rank}" if is_elastic else f"rank {rank}"
             return "failed", f"worker {who}", failure.exitcode
         if isinstance(error, api.RendezvousError) and self._was_in_world:

@@ -95,8 +95,11 @@ def _ask_to_warm_up(tables: Tables, run: Run, member: Member) -> None:
 
 
 def _is_elastic(run: Run, launch: msg.Launch) -> bool:
-    """An edited script is still known, or a replacement would cost the job its state."""
-    return any(
-        launches.same_command(launch, known) and launch.calls_elastic == known.calls_elastic
-        for known in run.elastic_launches
-    )
+    return any(_command(launch) == _command(known) for known in run.elastic_launches)
+
+
+def _command(launch: msg.Launch) -> tuple[str, bytes, bool]:
+    """A replacement that is not known costs the job its state. So its script may be edited, lie in
+    another folder, or run under another user.
+    """
+    return launch.script.rpartition("/")[2], launch.arguments, launch.calls_elastic

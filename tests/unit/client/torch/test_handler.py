@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from msgspec.structs import replace
 
+from rdzv.errors import RunFinished
 from rdzv.torch.workers import Workers
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Token
@@ -207,11 +208,12 @@ def own_launch_finished(ask: msg.Join) -> msg.Error:
 
 
 def test_a_spare_of_the_same_launch_succeeds_if_the_run_finished_without_it(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("PBS_JOBID", "7")
     server.on(msg.Join, own_launch_finished)
     with pytest.raises(SystemExit) as caught:
-        handler.next_rendezvous()
+        create(server).next_rendezvous()
     assert caught.value.code == 0
 
 
@@ -376,3 +378,17 @@ def test_the_report_of_success_waits_as_long_as_spares_wait_for_the_server(
     monkeypatch.setattr(Calls, "ask", noting)
     store.add(NUM_MEMBERS, 1)
     assert patience[msg.Finished] == 300
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_a_newcomer_has_taken_part_only_if_it_got_the_state(
+    handler: "RdzvHandler", has_trained: bool
+) -> None:
+    handler._client.connect()
+    handler._publish(handler._node.join(), Workers({}, 1, 2))
+    handler._node.has_trained = has_trained
+    done = RunFinished("the run finished")
+    done.same_launch = True
+    ending = handler._not_needed(done)
+    assert isinstance(ending, SystemExit) == has_trained
+    assert has_trained or "your script never ran" in str(ending)

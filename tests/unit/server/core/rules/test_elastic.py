@@ -55,6 +55,25 @@ def test_s37_a_command_is_elastic_only_while_a_node_that_showed_it_remains(
     assert new.code is (None if witness == "is gone" else ErrorCode.WARM_UP_FIRST)
 
 
+@pytest.mark.parametrize(
+    ("launch", "is_known"),
+    [
+        (msg.Launch(script="/copy/train.py"), True),
+        (msg.Launch(script="train.py", user="service"), True),
+        (msg.Launch(script="/copy/pretrain.py"), False),
+        (msg.Launch(script="train.py", arguments=b"other"), False),
+    ],
+)
+def test_an_elastic_script_is_known_in_any_folder(
+    lab: Lab, launch: msg.Launch, is_known: bool
+) -> None:
+    _, gone = training(lab, policy(2), "a", "b")
+    gone.leave("drained")
+    new = lab.node("c", rules=policy(2))
+    new.join(workers="stopped", launch=launch)
+    assert (new.code is ErrorCode.WARM_UP_FIRST) == is_known
+
+
 def test_a_node_that_warms_up_learns_that_the_job_has_finished(lab: Lab) -> None:
     (only,) = training(lab, policy(1), "a")
     late = lab.node("b", rules=policy(1))
