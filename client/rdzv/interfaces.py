@@ -108,7 +108,7 @@ def training_address(settings: Mapping[str, str], earlier: str = "") -> Training
     """Return the address that the first backend of `settings_of` uses.
 
     Without its variable, that is certain only if there is no other. NCCL also reads files.
-    `earlier` is a host that has worked. Only an address of its kind can replace it.
+    `earlier` is a host that has worked. Only an address that is as good can replace it.
     """
     uses = [use for use, variable in VARIABLES.items() if variable in settings]
     if dead := dead_link(settings, uses):
@@ -124,15 +124,15 @@ def training_address(settings: Mapping[str, str], earlier: str = "") -> Training
         if len({name for name, _ in rows}) != 1:
             return TrainingAddress()
     name, host = rows[0][0], rows[0][1].partition("/")[0]
-    if earlier and _kind(earlier) not in {_kind(address) for _, address in rows}:
+    if earlier and all(_inferiority(address) > _inferiority(earlier) for _, address in rows):
         return TrainingAddress(fault=f"the interface {name} has lost its address {earlier}")
     return TrainingAddress(f"{host}%{name}" if host.startswith("fe80:") else host)
 
 
-def _kind(address: str) -> tuple[int, bool]:
+def _inferiority(address: str) -> tuple[bool, int]:
     """When DHCP fails, an interface keeps the addresses that it has made up for itself."""
     parsed = ipaddress.ip_address(address.partition("/")[0])
-    return parsed.version, parsed.is_link_local
+    return parsed.is_link_local, 0 if parsed.is_link_local else parsed.version
 
 
 def _selected(use: str, setting: str, rows: list[tuple[str, str]]) -> Iterator[tuple[str, str]]:

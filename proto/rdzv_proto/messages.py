@@ -154,6 +154,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The command has parts that cannot be compared, such as a function or a dictionary."""
     calls_elastic: bool = False
     """The script's own text calls `elastic()`. If that changes, the script has been edited."""
+    unread: bool = False
+    """The script is no file that the agent could read, so `calls_elastic` says nothing."""
 
 
 class Allocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -158,7 +158,7 @@ def test_the_log_names_a_tool_that_outlives_its_token(guarded: Guarded) -> None:
     with closing(Admin(server.endpoint, TIMEOUT_S, credentials=credentials)):
         keys.rewrite(guarded.file, keys.master()[0])
         server.reload()
-        assert "tools keep their rights" in server.logged("token_removed")
+        assert "peer=127.0.0.1 connections=1 " in server.logged("token_removed")
 
 
 @pytest.mark.slow

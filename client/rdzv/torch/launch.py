@@ -136,7 +136,7 @@ def identify(
         )
     if chosen:
         run_id = _choose_run_id(job, alone=max_nodes == 1)
-    folder = _folder()
+    folder, text = _folder(), text_of(command.script)
     return run_id, Launch(
         user=_name(user_name()),
         script=_name(command.script),
@@ -147,7 +147,8 @@ def identify(
         exclusive=chosen,
         folder=_name(folder),
         opaque=command.opaque or not folder,
-        calls_elastic=bool(_CALLS_ELASTIC.search(text_of(command.script))),
+        calls_elastic=bool(_CALLS_ELASTIC.search(text)),
+        unread=not text,
     )
 
 

@@ -113,10 +113,13 @@ def test_the_training_address_is_that_of_the_backend_and_is_never_guessed(
         ("10.1.0.3", "169.254.7.7/16 fd00::3/64 fe80::1/64", True),
         ("fd00::3", "fe80::1/64", True),
         ("10.1.0.3", "10.1.0.99/24 fe80::1/64", False),
+        ("169.254.7.7", "10.1.0.3/24", False),
+        ("169.254.7.7", "fe80::1/64", False),
+        ("fd00::3", "10.1.0.3/24", False),
         ("fe80::1%ib0", "10.1.0.3/24 fe80::1/64", False),
     ],
 )
-def test_an_address_that_has_worked_is_lost_if_only_other_kinds_are_left(
+def test_an_address_that_has_worked_is_lost_if_only_worse_ones_are_left(
     monkeypatch: pytest.MonkeyPatch, earlier: str, present: str, is_lost: bool
 ) -> None:
     monkeypatch.setattr(interfaces, "addresses", lambda *_: [("ib0", a) for a in present.split()])

@@ -95,11 +95,13 @@ def _ask_to_warm_up(tables: Tables, run: Run, member: Member) -> None:
 
 
 def _is_elastic(run: Run, launch: msg.Launch) -> bool:
-    return any(_command(launch) == _command(known) for known in run.elastic_launches)
+    return any(_runs_alike(launch, known) for known in run.elastic_launches)
 
 
-def _command(launch: msg.Launch) -> tuple[str, bytes, bool]:
+def _runs_alike(one: msg.Launch, other: msg.Launch) -> bool:
     """A replacement that is not known costs the job its state. So its script may be edited, lie in
-    another folder, or run under another user.
+    another folder, or run under another user. If it is missing, the node fails alone.
     """
-    return launch.script.rpartition("/")[2], launch.arguments, launch.calls_elastic
+    has_name = one.script.rpartition("/")[2] == other.script.rpartition("/")[2]
+    calls_alike = one.calls_elastic == other.calls_elastic or one.unread or other.unread
+    return has_name and calls_alike and one.arguments == other.arguments

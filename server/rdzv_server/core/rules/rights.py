@@ -67,15 +67,15 @@ def check_admin(connection: ConnectionState, message: Request) -> None:
 
 def report_removed(tables: Tables, keys: frozenset[str]) -> None:
     """Name the runs that connected with these tokens. They would notice only at a reconnect."""
-    users = [one.session for one in tables.connections.values() if one.key in keys]
-    for run_id, count in Counter(one.run_id for one in users if one is not None).items():
+    users = [one for one in tables.connections.values() if one.key in keys]
+    for run_id, count in Counter(one.session.run_id for one in users if one.session).items():
         tables.report(
             "token_removed", level="warning", run=run_id, connections=count,
             text="they stay open; the job survives a reconnect only if its files hold a new token",
         )  # fmt: skip
-    if tools := users.count(None):
+    for peer, count in Counter(one.peer_host for one in users if one.session is None).items():
         text = "tools keep their rights until they disconnect, or the server restarts"
-        tables.report("token_removed", level="warning", connections=tools, text=text)
+        tables.report("token_removed", level="warning", peer=peer, connections=count, text=text)
 
 
 def visible_run(tables: Tables, grant: Grant, run_id: str) -> Run:

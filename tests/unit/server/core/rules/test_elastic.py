@@ -60,6 +60,7 @@ def test_s37_a_command_is_elastic_only_while_a_node_that_showed_it_remains(
     [
         (msg.Launch(script="/copy/train.py"), True),
         (msg.Launch(script="train.py", user="service"), True),
+        (msg.Launch(script="train.py", calls_elastic=True), False),
         (msg.Launch(script="/copy/pretrain.py"), False),
         (msg.Launch(script="train.py", arguments=b"other"), False),
     ],
@@ -72,6 +73,16 @@ def test_an_elastic_script_is_known_in_any_folder(
     new = lab.node("c", rules=policy(2))
     new.join(workers="stopped", launch=launch)
     assert (new.code is ErrorCode.WARM_UP_FIRST) == is_known
+
+
+@pytest.mark.parametrize("unread", [False, True])
+def test_a_script_that_is_missing_has_not_lost_its_call_of_elastic(lab: Lab, unread: bool) -> None:
+    a, b, new = lab.nodes("a", "b", "c", rules=policy(2))
+    for node in (a, b):
+        node.join(workers="ready", launch=msg.Launch(script="train.py", calls_elastic=True))
+    b.leave("drained")
+    new.join(workers="stopped", launch=msg.Launch(script="train.py", unread=unread))
+    assert (new.code is ErrorCode.WARM_UP_FIRST) == unread
 
 
 def test_a_node_that_warms_up_learns_that_the_job_has_finished(lab: Lab) -> None:

@@ -42,6 +42,9 @@ REPORT_S = 60.0
 WATCHED_MAX = 8
 """A node that was cut off waits for any of this many others. Some may leave the job meanwhile."""
 
+MASTER = -1
+"""It stands for MASTER_ADDR among the ranks that a node pings."""
+
 RETURNS_MAX = 3
 """A node whose pings recover so often, and whose workers never do, has another fault."""
 
@@ -168,13 +171,15 @@ class NetworkMonitor:
         return None if results is None else Findings(targets, results)
 
     def _ping(self, generation: Generation, targets: list[PingTarget], host: str) -> Result:
-        """If a job has never trained, MASTER_ADDR is rather wrong on all nodes."""
         peers = {one: targets[one] for one in Ring(targets).peers_of(generation.rank)}
-        errors, master = ping.ping_all(peers, host, self._sleep), generation.master
-        has_trained = any(one.has_trained for one in targets)
-        if has_trained and 0 in peers and 0 not in errors and not self._node.server_store:
-            return Result(errors, missed_master=ping.master(master.host, master.port, self._sleep))
-        return Result(errors)
+        master = generation.master
+        # If a job has never trained, MASTER_ADDR is rather wrong on all nodes.
+        has_master = any(one.has_trained for one in targets) and not self._node.server_store
+        if peers and generation.rank and has_master and ping.is_address(master.host):
+            peers[MASTER] = PingTarget("", False, master.host, master.port)
+        errors = ping.ping_all(peers, host, self._sleep)
+        error = errors.pop(MASTER, REFUSED)  # Nothing listens there before a world begins.
+        return Result(errors, missed_master="" if error == REFUSED else f"{master.host} ({error})")
 
     def _address(self) -> interfaces.TrainingAddress:
         return interfaces.training_address(self._settings, self._node.trained_at)

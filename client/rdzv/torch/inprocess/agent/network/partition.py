@@ -1,5 +1,6 @@
 """Decides from a test of the training network which nodes are cut off. It does no I/O."""
 
+import itertools
 from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -42,9 +43,6 @@ class Result(NamedTuple):
     """How long the job had waited for the nodes that are cut off when this test began."""
     missed_master: str = ""
     """The MASTER_ADDR that it did not reach, and why. That may be on another network."""
-
-    def misses(self, rank: int) -> bool:
-        return rank in self.errors or (rank == 0 and bool(self.missed_master))
 
 
 bounds.decoder(PingTarget)
@@ -142,7 +140,10 @@ def _groups(targets: list[PingTarget], results: list[Result]) -> list[list[int]]
     """Return the groups of tested nodes that are linked, directly or through others."""
 
     def are_linked(one: int, other: int) -> bool:
-        return not (results[one].misses(other) or results[other].misses(one))
+        # No world starts unless all its nodes reach one store. Rank 0 has that now.
+        if bool(results[one].missed_master) != bool(results[other].missed_master):
+            return False
+        return other not in results[one].errors and one not in results[other].errors
 
     ring, seen = Ring(targets), set[int]()
     groups = [[rank] for rank, one in enumerate(targets) if one.fault]
@@ -174,12 +175,12 @@ def _with_untested(targets: list[PingTarget], groups: list[list[int]]) -> list[l
 def _evidence(targets: list[PingTarget], results: list[Result], kept: set[int]) -> str:
     if broken := next((one for one in targets if one.fault), None):
         return f"on {broken.name}, {broken.fault}"
-    rank, peer = next(
-        (rank, peer)
+    missed = (
+        (rank, f"{targets[peer].host} ({error})")
         for rank, result in enumerate(results)
-        for peer in (*result.errors, 0)
-        if result.misses(peer) and (rank in kept) != (peer in kept)
+        for peer, error in result.errors.items()
+        if (rank in kept) != (peer in kept)
     )
-    errors, _, master = results[rank]
-    missed = f"{targets[peer].host} ({errors[peer]})" if peer in errors else f"MASTER_ADDR {master}"
-    return f"{targets[rank].name} did not reach {missed}"
+    stores = ((rank, f"MASTER_ADDR {why}") for rank, (_, _, why) in enumerate(results) if why)
+    rank, what = next(itertools.chain(missed, stores))
+    return f"{targets[rank].name} did not reach {what}"

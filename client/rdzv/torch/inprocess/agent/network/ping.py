@@ -68,17 +68,13 @@ def ping_all(
     return {rank: one.error for rank, one in pings.items() if one.error}
 
 
-def master(host: str, port: int, sleep: Callable[[float], None]) -> str:
-    """Return the host and the error, or nothing. A refusal is normal before a world begins.
-
-    A name is not tested, because its lookup could block.
-    """
+def is_address(host: str) -> bool:
+    """A name cannot be pinged, because its lookup could block."""
     try:
-        _address(host, port)
+        _address(host, 0)
     except (OSError, UnicodeError):
-        return ""
-    error = ping_all({0: PingTarget("", False, host, port)}, "", sleep).get(0, REFUSED)
-    return "" if error == REFUSED else f"{host} ({error})"
+        return False
+    return True
 
 
 class TcpPing:

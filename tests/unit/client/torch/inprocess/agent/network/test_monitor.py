@@ -133,7 +133,8 @@ def test_the_job_waits_for_a_master_addr_that_nobody_reaches(
 ) -> None:
     hosts = pair(cluster)
     with monkeypatch.context() as patch:
-        patch.setattr(ping, "master", lambda host, *_: f"{host} (timed out)")
+        missed = {monitor.MASTER: "timed out"}
+        patch.setattr(ping, "ping_all", lambda peers, *_: {k: missed[k] for k in peers if k < 0})
         fail(hosts)
         for host in hosts:
             host.gets(Do.ENTER)

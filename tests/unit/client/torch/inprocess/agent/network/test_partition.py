@@ -106,15 +106,18 @@ def test_nodes_that_know_of_their_fault_part_no_others(size: int, data: st.DataO
     assert cut_off(judge(size, lambda *_: False, dead=dead)) == sorted(dead)
 
 
-@pytest.mark.parametrize("size", [3, 64])
-def test_a_rank_0_whose_store_nobody_reaches_is_left_out(size: int) -> None:
+@given(st.integers(3, 100), st.data())
+def test_a_node_without_the_network_of_master_addr_is_left_out(
+    size: int, data: st.DataObject
+) -> None:
+    broken = data.draw(st.integers(0, size - 1))
     targets = [PingTarget(f"n{rank}", True, "10.1.0.1", 1) for rank in range(size)]
     missed = Result({}, missed_master="10.0.0.1 (timed out)")
-    results = [missed if rank in peers_of(0, size) else Result({}) for rank in range(size)]
+    results = [missed if rank and broken in (0, rank) else Result({}) for rank in range(size)]
     partition = find_partition(targets, results, Needs())
     assert partition is not None
-    assert partition.cut_off == [0]
-    assert partition.text.endswith(": n1 did not reach MASTER_ADDR 10.0.0.1 (timed out)")
+    assert partition.cut_off == [broken]
+    assert partition.text.endswith(f"n{broken or 1} did not reach MASTER_ADDR 10.0.0.1 (timed out)")
 
 
 def test_one_broken_pair_blames_neither() -> None:

@@ -1,13 +1,12 @@
 """What a ping tells about the way to another node."""
 
 import select
-import time
 from contextlib import closing
 
 import pytest
 
 from rdzv.torch.inprocess.agent.network.partition import REFUSED
-from rdzv.torch.inprocess.agent.network.ping import BACKLOG, TcpPing, drop_pings, listen, master
+from rdzv.torch.inprocess.agent.network.ping import BACKLOG, TcpPing, drop_pings, is_address, listen
 from tests.kit import netns
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
@@ -45,16 +44,7 @@ def test_a_ping_that_is_dropped_before_it_has_sent_succeeds_too() -> None:
 
 def test_a_name_is_never_looked_up() -> None:
     assert "name lookup failed" in error_of("localhost", 1)
-
-
-def test_a_master_addr_may_refuse_or_be_a_name() -> None:
-    assert master("127.0.0.1", 1, time.sleep) == master("nowhere.invalid", 1, time.sleep) == ""
-
-
-@pytest.mark.root
-def test_a_master_addr_without_a_route_is_named(cluster: Cluster) -> None:
-    with netns.inside(cluster.net().host(1)):
-        assert master("192.0.2.1", 1, time.sleep).startswith("192.0.2.1 (")
+    assert [*map(is_address, ["localhost", "", "10.0.0.1", "::1"])] == [False, False, True, True]
 
 
 @pytest.mark.root
