@@ -155,7 +155,7 @@ class Term:
         self._instance = secrets.token_hex(8)
         self._stop = asyncio.Event()
         self._until_the_end = contextlib.ExitStack()
-        self._status = self._serving = f"serving on {host_port(self._config.host, resources.port)}"
+        self._status = "standby: no leader is known"
         self._server: Server | None = None
         self._redirector: Redirector | None = None
         self._metrics: Metrics | None = None
@@ -176,6 +176,7 @@ class Term:
             stack.enter_context(self._until_the_end)
             stack.callback(self._notifier.stop_watchdog)
             if self._process.announced:  # systemd keeps watching, however long etcd takes.
+                self._set_status(self._status)
                 self._notifier.start_watchdog()
             if self._cluster is not None:
                 await stack.enter_async_context(self._in_cluster(self._cluster))
@@ -249,7 +250,7 @@ class Term:
             behind=server.behind, busy=_BUSY, pace=server.pace,
         )  # fmt: skip
         acceptor.start()
-        self._status = self._serving
+        self._status = f"serving on {host_port(self._config.host, resources.port)}"
         self._announce(identity.epoch)
         if self._cluster is not None:
             cluster, self._process.last_shard = self._cluster, self._cluster.shard

@@ -20,10 +20,11 @@ from tests.ports import free_port
 from tests.unit.server.net.waiting import PATIENCE_S
 
 
-async def test_a_deposed_leader_pings_the_watchdog_before_etcd_has_answered(
+async def test_a_deposed_leader_tells_systemd_and_pings_its_watchdog_before_etcd_has_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    pinged = asyncio.Event()
+    pinged, said = asyncio.Event(), list[str]()
+    monkeypatch.setattr(Notifier, "status", lambda _, text: said.append(text))
     monkeypatch.setattr(Notifier, "start_watchdog", lambda _: pinged.set())
     monkeypatch.setattr(Term, "_stand_by", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr("rdzv_server.startup._raise_nofile", lambda: 128)
@@ -33,6 +34,7 @@ async def test_a_deposed_leader_pings_the_watchdog_before_etcd_has_answered(
     term = asyncio.create_task(Term(process, resources).run())
     try:
         await asyncio.wait_for(pinged.wait(), PATIENCE_S)
+        assert said == ["standby: no leader is known"]
     finally:
         term.cancel()
         with contextlib.suppress(asyncio.CancelledError):
