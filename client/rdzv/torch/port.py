@@ -15,19 +15,19 @@ class ReservedPort:
     """Holds a free port of this machine until it is released."""
 
     def __init__(self) -> None:
-        self._sock = _bind()
+        self._sock = bind_free_port()
         self.port: int = self._sock.getsockname()[1]
 
     def release(self) -> None:
         self._sock.close()
 
 
-def _bind() -> socket.socket:
+def bind_free_port() -> socket.socket:
     """Bind `::` for both families, as TCPStore does, or IPv4 where there is no IPv6."""
     try:
         return _bound(socket.AF_INET6, "::")
     except OSError:
-        return _bound(socket.AF_INET, "0.0.0.0")  # nosec B104 (never listens)
+        return _bound(socket.AF_INET, "0.0.0.0")  # nosec B104 (nothing is read)
 
 
 def _bound(family: socket.AddressFamily, host: str) -> socket.socket:

@@ -64,7 +64,7 @@ class NetworkMonitor:
         self._wait, self._is_leaving = wait, is_leaving
         self._listener: socket.socket | None = None
         """It stays open after a test. A node that is cut off pings it until it is back."""
-        self._host, self._is_testing = "", False
+        self._is_testing = False
         options = node.client.options
         self._needs = Needs(options.min_nodes, options.node_unit)
         self._judge = Judge(self._needs, options.join_timeout_s)
@@ -119,16 +119,17 @@ class NetworkMonitor:
             if (ruling := self._judge.decide(time.monotonic(), findings)) is None:
                 reason, self._rejoins_for, self._isolation = self._rejoins_for, "", None
                 return reason
-            remedy = self._act_on(ruling, generation.rank)
+            remedy = self._act_on(ruling, generation)
             if remedy is not Remedy.WAIT or time.monotonic() >= rejoin_at:
                 return "" if remedy is Remedy.TRY else ruling.reason
             self._wait(lambda: self._must_stop(generation), CHECK_S)
         is_holding = self._judge.outage.has_begun and self._must_stop(generation)
         return "the training network was being tested" if is_holding else ""
 
-    def _act_on(self, ruling: Ruling, rank: int) -> Remedy:
+    def _act_on(self, ruling: Ruling, generation: Generation) -> Remedy:
         """Raise if this node must give up its workers."""
-        self._isolation = self._isolate(ruling, rank) if ruling.is_left_out(rank) else None
+        rank = generation.rank
+        self._isolation = self._isolate(ruling, generation) if ruling.is_left_out(rank) else None
         if any(one.fault for one in ruling.findings.targets):
             self._rejoins_for = ruling.reason
         if ruling.warning:
@@ -142,10 +143,12 @@ class NetworkMonitor:
             raise FailedError(ruling.reason)
         return remedy
 
-    def _isolate(self, ruling: Ruling, rank: int) -> Isolation:
-        targets, results = ruling.findings
+    def _isolate(self, ruling: Ruling, generation: Generation) -> Isolation:
+        (targets, results), rank = ruling.findings, generation.rank
         watched = [targets[one] for one in ruling.partition.kept[:WATCHED_MAX]]
         sees_fault = bool(targets[rank].fault or {*results[rank].errors.values()} - {REFUSED})
+        if not sees_fault and (missed := results[rank].missed_master) and REFUSED not in missed:
+            watched, sees_fault = [targets[0]._replace(host=generation.master.host)], True
         return Isolation(watched, sees_fault, self._needs, self._address)
 
     def _spare_domains(self, world_size: int) -> list[str]:
@@ -172,14 +175,14 @@ class NetworkMonitor:
 
     def _ping(self, generation: Generation, targets: list[PingTarget], host: str) -> Result:
         peers = {one: targets[one] for one in Ring(targets).peers_of(generation.rank)}
-        master = generation.master
+        master = targets[0]._replace(host=generation.master.host)
         # If a job has never trained, MASTER_ADDR is rather wrong on all nodes.
         has_master = any(one.has_trained for one in targets) and not self._node.server_store
         if peers and generation.rank and has_master and ping.is_address(master.host):
-            peers[MASTER] = PingTarget("", False, master.host, master.port)
+            peers[MASTER] = master
         errors = ping.ping_all(peers, host, self._sleep)
-        error = errors.pop(MASTER, REFUSED)  # Nothing listens there before a world begins.
-        return Result(errors, missed_master="" if error == REFUSED else f"{master.host} ({error})")
+        error = errors.pop(MASTER, "")
+        return Result(errors, missed_master=error and f"{master.host} ({error})")
 
     def _address(self) -> interfaces.TrainingAddress:
         return interfaces.training_address(self._settings, self._node.trained_at)
@@ -190,11 +193,9 @@ class NetworkMonitor:
 
     def _listen(self, host: str) -> int:
         """Return the port, or 0. A node that has just given up still pings the last one."""
-        if host != self._host:
-            self.close()
         with contextlib.suppress(OSError):
             if host:
-                self._listener, self._host = self._listener or ping.listen(host), host
+                self._listener = self._listener or ping.listen()
                 ping.drop_pings(self._listener)
                 return int(self._listener.getsockname()[1])
         return 0

@@ -11,6 +11,7 @@ from typing import Any
 
 from rdzv.engine import transport
 from rdzv.torch.inprocess.agent.network.partition import REFUSED, TOO_LARGE, PingTarget
+from rdzv.torch.port import bind_free_port
 
 PING_BYTES_MAX = 10_000
 """This fills a jumbo frame, and fits into the buffer of a connection that nobody has accepted."""
@@ -32,10 +33,10 @@ def _address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
     return family, address
 
 
-def listen(host: str) -> socket.socket:
-    """Open a free port for pings. Nothing is ever read from it."""
-    family, address = _address(host, 0)
-    listener = socket.create_server(address, family=family, backlog=BACKLOG)
+def listen() -> socket.socket:
+    """Open a free port on all interfaces, as rank 0's store does. Nothing is ever read from it."""
+    listener = bind_free_port()
+    listener.listen(BACKLOG)
     listener.setblocking(False)
     return listener
 

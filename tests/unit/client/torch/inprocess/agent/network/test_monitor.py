@@ -128,13 +128,13 @@ def test_the_job_waits_if_all_nodes_lose_the_address_that_they_have_trained_with
     assert [host.enters().retries for host in hosts] == [2, 2]
 
 
+@pytest.mark.parametrize("error", ["timed out", REFUSED])
 def test_the_job_waits_for_a_master_addr_that_nobody_reaches(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, error: str
 ) -> None:
     hosts = pair(cluster)
     with monkeypatch.context() as patch:
-        missed = {monitor.MASTER: "timed out"}
-        patch.setattr(ping, "ping_all", lambda peers, *_: {k: missed[k] for k in peers if k < 0})
+        patch.setattr(ping, "ping_all", lambda peers, *_: {k: error for k in peers if k < 0})
         fail(hosts)
         for host in hosts:
             host.gets(Do.ENTER)
@@ -143,6 +143,22 @@ def test_the_job_waits_for_a_master_addr_that_nobody_reaches(
         found = "b did not reach MASTER_ADDR"
         until(lambda: found in cluster.servers[0].log, TIMEOUT_S, "the server knows")
     assert [host.enters().retries for host in hosts] == [2, 2]
+
+
+def test_a_node_that_has_missed_master_addr_returns_when_it_reaches_that(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
+    hosts = _, broken = pair(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr(ping, "ping_all", lambda peers, *_: {k: "no route" for k in peers if k < 0})
+        fail(hosts)
+        for host in hosts:
+            host.gets(Do.ENTER)
+            host.say(Did.ENTER)
+        fail(hosts)
+        broken.gets(Do.RELEASE)
+    broken.supervisor.network.await_return(lambda: pytest.fail("it waits"))
 
 
 def test_the_last_port_of_a_switch_that_reboots_gets_its_own_time(cluster: Cluster) -> None:

@@ -1,6 +1,7 @@
 """What a ping tells about the way to another node."""
 
 import select
+import socket
 from contextlib import closing
 
 import pytest
@@ -14,6 +15,10 @@ from tests.kit.wait import TIMEOUT_S, stays, until
 pytestmark = pytest.mark.torch
 
 
+def address_of(listener: socket.socket, host: str = "127.0.0.1") -> tuple[str, int]:
+    return host, listener.getsockname()[1]
+
+
 def error_of(host: str, port: int) -> str:
     with closing(TcpPing(host, port)) as ping:
         until(ping.is_over, TIMEOUT_S, "the ping ends")
@@ -21,21 +26,21 @@ def error_of(host: str, port: int) -> str:
 
 
 def test_a_port_answers_although_nobody_accepts_and_refuses_once_it_is_closed() -> None:
-    with listen("127.0.0.1") as listener:
-        address = listener.getsockname()
+    with listen() as listener:
+        address = address_of(listener)
         assert error_of(*address) == ""
     assert error_of(*address) == REFUSED
 
 
 def test_old_pings_leave_room_for_new_ones() -> None:
-    with listen("127.0.0.1") as listener:
+    with listen() as listener:
         for _ in range(BACKLOG + 10):
-            assert error_of(*listener.getsockname()) == ""
+            assert error_of(*address_of(listener)) == ""
             drop_pings(listener)
 
 
 def test_a_ping_that_is_dropped_before_it_has_sent_succeeds_too() -> None:
-    with listen("127.0.0.1") as listener, closing(TcpPing(*listener.getsockname())) as ping:
+    with listen() as listener, closing(TcpPing(*address_of(listener))) as ping:
         assert select.select([listener], [], [], TIMEOUT_S)[0]
         drop_pings(listener)
         until(ping.is_over, TIMEOUT_S, "the ping ends")
@@ -53,11 +58,11 @@ def test_a_switch_port_with_a_small_mtu_is_noticed(cluster: Cluster) -> None:
     near, far = net.host(1), net.host(2)
     net.set_port(far, "mtu 1000")
     with netns.inside(far):
-        listener = cluster.enter_context(listen(far.address))
-    with netns.inside(near), closing(TcpPing(*listener.getsockname())) as ping:
+        listener = cluster.enter_context(listen())
+    with netns.inside(near), closing(TcpPing(*address_of(listener, far.address))) as ping:
         until(lambda: ping.is_over() or "MTU" in ping.error, TIMEOUT_S, "it connects")
         drop_pings(listener)
         stays(lambda: not ping.is_over(), 0.3, "the packet is lost")
     net.set_port(far, "mtu 1500")
     with netns.inside(near):
-        assert error_of(*listener.getsockname()) == ""
+        assert error_of(*address_of(listener, far.address)) == ""
