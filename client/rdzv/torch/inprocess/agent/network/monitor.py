@@ -45,6 +45,11 @@ WATCHED_MAX = 8
 MASTER = -1
 """It stands for MASTER_ADDR among the ranks that a node pings."""
 
+MASTER_PINGS_MAX = ping.BACKLOG // 2
+"""More nodes would overflow rank 0's port for pings. They try MASTER_PORT, where nothing listens
+yet. So they cannot tell its refusal from that of a firewall.
+"""
+
 RETURNS_MAX = 3
 """A node whose pings recover so often, and whose workers never do, has another fault."""
 
@@ -175,14 +180,16 @@ class NetworkMonitor:
 
     def _ping(self, generation: Generation, targets: list[PingTarget], host: str) -> Result:
         peers = {one: targets[one] for one in Ring(targets).peers_of(generation.rank)}
-        master = targets[0]._replace(host=generation.master.host)
+        master, is_small = generation.master, len(targets) <= MASTER_PINGS_MAX
         # If a job has never trained, MASTER_ADDR is rather wrong on all nodes.
         has_master = any(one.has_trained for one in targets) and not self._node.server_store
         if peers and generation.rank and has_master and ping.is_address(master.host):
-            peers[MASTER] = master
+            port = targets[0].port if is_small else master.port
+            peers[MASTER] = targets[0]._replace(host=master.host, port=port)
         errors = ping.ping_all(peers, host, self._sleep)
         error = errors.pop(MASTER, "")
-        return Result(errors, missed_master=error and f"{master.host} ({error})")
+        is_missed = error and (is_small or error != REFUSED)
+        return Result(errors, missed_master=f"{master.host} ({error})" if is_missed else "")
 
     def _address(self) -> interfaces.TrainingAddress:
         return interfaces.training_address(self._settings, self._node.trained_at)

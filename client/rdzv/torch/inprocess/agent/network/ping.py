@@ -23,7 +23,7 @@ LOOK_S = 0.02
 """Nothing signals that a ping's bytes were acknowledged, so look this often."""
 
 BACKLOG = 128
-"""A test brings at most 24 pings, and older kernels allow no more than this."""
+"""It holds the pings of one test, and older kernels allow no more than this."""
 
 _RESETS = (errno.ECONNRESET, errno.EPIPE)
 

@@ -14,11 +14,18 @@ from rdzv.blocking import Generation
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
 from rdzv.torch.inprocess.agent.network import isolation, monitor, ping, ruling
-from rdzv.torch.inprocess.agent.network.partition import REFUSED, TOO_LARGE, Needs, PingTarget
+from rdzv.torch.inprocess.agent.network.partition import (
+    REFUSED,
+    TOO_LARGE,
+    Needs,
+    PingTarget,
+    Result,
+)
 from rdzv.torch.inprocess.agent.retries import Retries
 from rdzv.torch.inprocess.agent.shapes import NodeShape
 from rdzv.torch.inprocess.channel import Did, Do
 from rdzv.torch.inprocess.patience import RETRIES_MAX
+from rdzv.torch.port import bind_free_port
 from rdzv_proto.messages import Interface
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
@@ -159,6 +166,21 @@ def test_a_node_that_has_missed_master_addr_returns_when_it_reaches_that(
         fail(hosts)
         broken.gets(Do.RELEASE)
     broken.supervisor.network.await_return(lambda: pytest.fail("it waits"))
+
+
+@pytest.mark.parametrize("size", [25, monitor.MASTER_PINGS_MAX, 300])
+def test_the_pings_of_a_whole_job_do_not_overflow_the_port_of_rank_0(size: int) -> None:
+    node = Mock(server_store=False, client=Mock(options=Mock(join_timeout_s=1)))
+    own = monitor.NetworkMonitor(node, Mock(), Mock(), lambda *_: None, lambda: False)
+    with ping.listen() as first, ping.listen() as others, bind_free_port() as store:
+        targets = [
+            PingTarget("n", True, "127.0.0.1", one.getsockname()[1], has_trained=True)
+            for one in [first] + [others] * (size - 1)
+        ]
+        master = Mock(host="127.0.0.1", port=store.getsockname()[1])
+        for rank in range(1, size):
+            assert own._ping(Mock(rank=rank, master=master), targets, "") == Result({})
+            ping.drop_pings(others)
 
 
 def test_the_last_port_of_a_switch_that_reboots_gets_its_own_time(cluster: Cluster) -> None:
