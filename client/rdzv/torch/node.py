@@ -73,7 +73,7 @@ class Node:
         self.server_store = client.options.worker_store == "server"
         self.has_trained = False
         """Elastic workers of this node have been part of a world that came up."""
-        self.trained_at = ""
+        self.training_host = ""
         """Its host on the training network in the last such world, if that is known."""
         self.cut_off_at: list[float] = []
         """When the training network has cost this node its elastic workers."""

@@ -79,7 +79,7 @@ class NetworkMonitor:
 
     def note_success(self) -> None:
         self._node.has_trained, self._node.returns = True, 0
-        self._node.trained_at = interfaces.training_address(self._settings).host
+        self._node.training_host = interfaces.training_address(self._settings).host
         self._judge.forget_outage()
         self._rejoins_for, self._isolation = "", None
 
@@ -192,7 +192,7 @@ class NetworkMonitor:
         return Result(errors, missed_master=f"{master.host} ({error})" if is_missed else "")
 
     def _address(self) -> interfaces.TrainingAddress:
-        return interfaces.training_address(self._settings, self._node.trained_at)
+        return interfaces.training_address(self._settings, self._node.training_host)
 
     @property
     def _settings(self) -> dict[str, str]:

@@ -139,8 +139,10 @@ class Judge:
 
     def decide(self, now: float, findings: Findings) -> Ruling | None:
         """Return None if the network works."""
-        proven = self._find(findings.unrefuted(), is_proven=True)
-        found = proven or self._find(findings, is_proven=False)
+        unrefuted = findings.unrefuted()
+        found = proven = self._find(unrefuted, is_proven=True)
+        if proven is None and unrefuted != findings:
+            found = self._find(findings, is_proven=False)
         if found and (proven or not found.partition.is_widespread):
             self._last_suspects = found
         # Before all workers give up, the last suspects do, even if their port is up just now.

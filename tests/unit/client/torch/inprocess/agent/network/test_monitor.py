@@ -69,6 +69,14 @@ def fail_twice(hosts: Sequence[Host]) -> None:
     fail(hosts)
 
 
+def fail_and_never_connect(hosts: Sequence[Host]) -> None:
+    fail(hosts)
+    for host in hosts:
+        host.gets(Do.ENTER)
+        host.say(Did.ENTER)
+    fail(hosts)
+
+
 def cut_off(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> tuple[Host, Host]:
     """Return the node that has given up, and the other one."""
     monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
@@ -123,13 +131,9 @@ def test_the_job_waits_if_all_nodes_lose_the_address_that_they_have_trained_with
     monkeypatch.setattr(interfaces, "addresses", lambda *_: [*rows])
     monkeypatch.setattr(monitor.NetworkMonitor, "_settings", {"GLOO_SOCKET_IFNAME": "ib0"})
     hosts = pair(cluster)
-    until(lambda: all(one.node.trained_at for one in hosts), TIMEOUT_S, "both have trained")
+    until(lambda: all(one.node.training_host for one in hosts), TIMEOUT_S, "both have trained")
     lost = rows.pop(0)
-    fail(hosts)
-    for host in hosts:
-        host.gets(Do.ENTER)
-        host.say(Did.ENTER)
-    fail(hosts)
+    fail_and_never_connect(hosts)
     until(lambda: "lost its address 127.0.0.1" in cluster.servers[0].log, TIMEOUT_S, "it is found")
     rows.insert(0, lost)
     assert [host.enters().retries for host in hosts] == [2, 2]
@@ -142,11 +146,7 @@ def test_the_job_waits_for_a_master_addr_that_nobody_reaches(
     hosts = pair(cluster)
     with monkeypatch.context() as patch:
         patch.setattr(ping, "ping_all", lambda peers, *_: {k: error for k in peers if k < 0})
-        fail(hosts)
-        for host in hosts:
-            host.gets(Do.ENTER)
-            host.say(Did.ENTER)
-        fail(hosts)
+        fail_and_never_connect(hosts)
         found = "b did not reach MASTER_ADDR"
         until(lambda: found in cluster.servers[0].log, TIMEOUT_S, "the server knows")
     assert [host.enters().retries for host in hosts] == [2, 2]
@@ -159,11 +159,7 @@ def test_a_node_that_has_missed_master_addr_returns_when_it_reaches_that(
     hosts = _, broken = pair(cluster)
     with monkeypatch.context() as patch:
         patch.setattr(ping, "ping_all", lambda peers, *_: {k: "no route" for k in peers if k < 0})
-        fail(hosts)
-        for host in hosts:
-            host.gets(Do.ENTER)
-            host.say(Did.ENTER)
-        fail(hosts)
+        fail_and_never_connect(hosts)
         broken.gets(Do.RELEASE)
     broken.supervisor.network.await_return(lambda: pytest.fail("it waits"))
 
@@ -420,11 +416,7 @@ def test_a_node_whose_own_pings_pass_a_firewall_does_not_return_at_once(
     monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
     monkeypatch.setattr(ping, "ping_all", ping_all)
     hosts = _, closed = pair(cluster)
-    fail(hosts)
-    for host in hosts:
-        host.gets(Do.ENTER)
-        host.say(Did.ENTER)
-    fail(hosts)
+    fail_and_never_connect(hosts)
     closed.gets(Do.RELEASE)
     looks = iter([False, True])
     closed.supervisor.network.await_return(looks.__next__)
@@ -505,11 +497,7 @@ def test_a_node_whose_link_dies_again_as_it_returns_uses_up_no_restart(
     until(lambda: back.node.has_trained, TIMEOUT_S, "both have trained")
     back.supervisor._new, back.node.has_trained = True, has_trained
     plug(back, DEAD)
-    fail(hosts)
-    for host in hosts:
-        host.gets(Do.ENTER)
-        host.say(Did.ENTER)
-    fail(hosts)
+    fail_and_never_connect(hosts)
     assert holder.enters().environment["WORLD_SIZE"] == ("1" if has_trained else "2")
     until(lambda: back.restarts is has_trained, TIMEOUT_S, "it asks for a free restart")
 
