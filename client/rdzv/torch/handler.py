@@ -323,7 +323,7 @@ class RdzvHandler(RendezvousHandler):
     @property
     def _was_in_world(self) -> bool:
         """Workers that have warmed up have not taken part until they get the state."""
-        return self._started_in_world or self._node.has_trained
+        return self._started_in_world or self._node.network.has_trained
 
     def _not_needed(self, done: RunFinished) -> BaseException:
         """Choose how a standby exits. A scheduler takes code 0 as success, so it needs proof.

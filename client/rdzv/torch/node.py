@@ -63,6 +63,20 @@ RETRY_S, RETRY_MAX_S = 0.1, 2.0
 """The first and the longest pause between refused tries. The peer logs each refusal."""
 
 
+@dataclasses.dataclass
+class NetworkRecord:
+    """What a node remembers of the training network, beyond one group of elastic workers."""
+
+    has_trained: bool = False
+    """Its workers have been part of a world that came up."""
+    host: str = ""
+    """Its address in the last such world, if that is known."""
+    cut_off_at: list[float] = dataclasses.field(default_factory=list)
+    """When that network has cost the node its workers."""
+    returns: int = 0
+    """How often in a row it has then seen the network return, and no world came up."""
+
+
 class Node:
     """The part that a torchrun agent and a process without torchrun have in common."""
 
@@ -71,14 +85,7 @@ class Node:
         self.engine = client._engine
         self.local_addr = local_addr
         self.server_store = client.options.worker_store == "server"
-        self.has_trained = False
-        """Elastic workers of this node have been part of a world that came up."""
-        self.training_host = ""
-        """Its host on the training network in the last such world, if that is known."""
-        self.cut_off_at: list[float] = []
-        """When the training network has cost this node its elastic workers."""
-        self.returns = 0
-        """How often in a row it has then seen that network return, and no world came up."""
+        self.network = NetworkRecord()
         self.ended = False
         self._port: ReservedPort | None = None
         self._next_port: ReservedPort | None = None

@@ -386,7 +386,7 @@ def test_a_newcomer_has_taken_part_only_if_it_got_the_state(
 ) -> None:
     handler._client.connect()
     handler._publish(handler._node.join(), Workers({}, 1, 2))
-    handler._node.has_trained = has_trained
+    handler._node.network.has_trained = has_trained
     done = RunFinished("the run finished")
     done.same_launch = True
     ending = handler._not_needed(done)

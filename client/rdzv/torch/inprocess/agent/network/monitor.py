@@ -13,7 +13,7 @@ import msgspec
 from rdzv import interfaces
 from rdzv.blocking import Generation
 from rdzv.torch.inprocess.agent.endings import FailedError, RestartError
-from rdzv.torch.inprocess.agent.network import ping
+from rdzv.torch.inprocess.agent.network import ping, rdma
 from rdzv.torch.inprocess.agent.network.isolation import Isolation, probation_s
 from rdzv.torch.inprocess.agent.network.partition import (
     REFUSED,
@@ -38,9 +38,6 @@ Wait = Callable[[Callable[[], object], float], object]
 
 REPORT_S = 60.0
 """A long wait makes a new generation this often, so that a restarted server learns of it too."""
-
-WATCHED_MAX = 8
-"""A node that was cut off waits for any of this many others. Some may leave the job meanwhile."""
 
 MASTER = -1
 """It stands for MASTER_ADDR among the ranks that a node pings."""
@@ -67,6 +64,9 @@ class NetworkMonitor:
     ) -> None:
         self._node, self._pool, self._server = node, pool, server
         self._wait, self._is_leaving = wait, is_leaving
+        self._record = node.network
+        self._rdma_ports: list[rdma.Port] = []
+        """Those that the workers had in their first world."""
         self._listener: socket.socket | None = None
         """It stays open after a test. A node that is cut off pings it until it is back."""
         self._is_testing = False
@@ -78,8 +78,10 @@ class NetworkMonitor:
         """A join reports the node's interfaces. One that was made while they were down is stale."""
 
     def note_success(self) -> None:
-        self._node.has_trained, self._node.returns = True, 0
-        self._node.training_host = interfaces.training_address(self._settings).host
+        self._record.has_trained, self._record.returns = True, 0
+        self._record.host = interfaces.training_address(self._settings).host
+        if not self._rdma_ports:  # A world may come up without a port that its steps need.
+            self._rdma_ports = rdma.ports_in_use(one.pid for one in self._pool.workers)
         self._judge.forget_outage()
         self._rejoins_for, self._isolation = "", None
 
@@ -109,14 +111,16 @@ class NetworkMonitor:
     def await_return(self, is_refused: Callable[[], bool]) -> None:
         """Call this before new workers start."""
         if self._isolation is not None:
-            node, now = self._node, time.monotonic()
-            limit_s = node.client.options.join_timeout_s
-            steady_s = probation_s(node.cut_off_at, now, limit_s)
-            node.cut_off_at.append(now)
+            record, now = self._record, time.monotonic()
+            limit_s = self._node.client.options.join_timeout_s
+            steady_s = probation_s(record.cut_off_at, now, limit_s)
+            record.cut_off_at.append(now)
+            # New workers make do with the ports that are left, if there are any.
+            self._rdma_ports = [*filter(rdma.is_active, self._rdma_ports)] or self._rdma_ports
             is_back = self._isolation.await_end(
                 limit_s, steady_s, is_refused, self._members, self._warn
             )
-            node.returns = node.returns + 1 if is_back else 0
+            record.returns = record.returns + 1 if is_back else 0
 
     def _await_network(self, generation: Generation, has_state: bool) -> str:
         rejoin_at = time.monotonic() + REPORT_S
@@ -134,7 +138,9 @@ class NetworkMonitor:
     def _act_on(self, ruling: Ruling, generation: Generation) -> Remedy:
         """Raise if this node must give up its workers."""
         rank = generation.rank
-        self._isolation = self._isolate(ruling, generation) if ruling.is_left_out(rank) else None
+        self._isolation = None
+        if ruling.is_left_out(rank):
+            self._isolation = Isolation(*ruling.to_watch(rank), self._needs, self._address)
         if any(one.fault for one in ruling.findings.targets):
             self._rejoins_for = ruling.reason
         if ruling.warning:
@@ -147,14 +153,6 @@ class NetworkMonitor:
             self._pool.kill()
             raise FailedError(ruling.reason)
         return remedy
-
-    def _isolate(self, ruling: Ruling, generation: Generation) -> Isolation:
-        (targets, results), rank = ruling.findings, generation.rank
-        watched = [targets[one] for one in ruling.partition.kept[:WATCHED_MAX]]
-        sees_fault = bool(targets[rank].fault or {*results[rank].errors.values()} - {REFUSED})
-        if not sees_fault and (missed := results[rank].missed_master) and REFUSED not in missed:
-            watched, sees_fault = [targets[0]._replace(host=generation.master.host)], True
-        return Isolation(watched, sees_fault, self._needs, self._address)
 
     def _spare_domains(self, world_size: int) -> list[str]:
         page = self._server.ask(Members(run=self._node.engine.run, offset=world_size))
@@ -170,29 +168,30 @@ class NetworkMonitor:
         port, has_connected = self._listen(host), not self._pool.silent(Did.CONNECT, Did.RESTORE)
         own = PingTarget(
             options.node_id, has_state, host.partition("%")[0], port, fault, has_connected,
-            options.domain, self._node.has_trained, 0 < self._node.returns <= RETURNS_MAX,
+            options.domain, self._record.has_trained, 0 < self._record.returns <= RETURNS_MAX,
         )  # fmt: skip
         if (targets := self._gather(generation, "addresses", own)) is None:
             return None
         result = self._ping(generation, targets, host)._replace(waited_s=waited_s)
         results = self._gather(generation, "pinged", result)
-        return None if results is None else Findings(targets, results)
+        return None if results is None else Findings(targets, results, generation.master.host)
 
     def _ping(self, generation: Generation, targets: list[PingTarget], host: str) -> Result:
         peers = {one: targets[one] for one in Ring(targets).peers_of(generation.rank)}
         master, is_small = generation.master, len(targets) <= MASTER_PINGS_MAX
         # If a job has never trained, MASTER_ADDR is rather wrong on all nodes.
         has_master = any(one.has_trained for one in targets) and not self._node.server_store
-        if peers and generation.rank and has_master and ping.is_address(master.host):
+        if peers and generation.rank and has_master:
             port = targets[0].port if is_small else master.port
             peers[MASTER] = targets[0]._replace(host=master.host, port=port)
         errors = ping.ping_all(peers, host, self._sleep)
         error = errors.pop(MASTER, "")
-        is_missed = error and (is_small or error != REFUSED)
-        return Result(errors, missed_master=f"{master.host} ({error})" if is_missed else "")
+        return Result(errors, master_error=error if is_small or error != REFUSED else "")
 
     def _address(self) -> interfaces.TrainingAddress:
-        return interfaces.training_address(self._settings, self._node.training_host)
+        address = interfaces.training_address(self._settings, self._record.host)
+        fault = address.fault or rdma.fault_of(self._rdma_ports)
+        return interfaces.TrainingAddress(fault=fault) if fault else address
 
     @property
     def _settings(self) -> dict[str, str]:

@@ -1,7 +1,8 @@
 """Decides from a test of the training network which nodes are cut off. It does no I/O."""
 
+import heapq
 import itertools
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -41,8 +42,8 @@ class Result(NamedTuple):
     """Why it did not reach some of its peers, by their group rank."""
     waited_s: float = 0.0
     """How long the job had waited for the nodes that are cut off when this test began."""
-    missed_master: str = ""
-    """The MASTER_ADDR that it did not reach, and why. That may be on another network."""
+    master_error: str = ""
+    """Why it did not reach MASTER_ADDR. That may be on another network."""
 
 
 bounds.decoder(PingTarget)
@@ -101,7 +102,7 @@ class Ring:
 
 
 def find_partition(
-    targets: list[PingTarget], results: list[Result], needs: Needs
+    targets: list[PingTarget], results: list[Result], master: str, needs: Needs
 ) -> Partition | None:
     """Keep the largest group that has the state. Of equal ones, keep that with the lowest rank."""
 
@@ -113,14 +114,21 @@ def find_partition(
         has_link = not targets[group[0]].fault  # Without one, no other node could ever join it.
         return has_state and (has_link or is_enough(group)), len(group), has_link
 
-    groups = _with_untested(targets, _groups(targets, results))
+    linked = _groups(targets, results)
+    gaps = _gaps(linked, results)
+    dropped = _close(gaps, targets)
+    whole = [[rank for rank in group if rank not in dropped] for group in linked]
+    groups = _with_untested(targets, sorted(whole + [[rank] for rank in dropped]))
     kept = max(groups, key=worth)
     if not (cut_off := sorted(set(range(len(targets))) - set(kept))):
         return None
-    sides = [names_of([targets[rank].name for rank in side]) for side in (cut_off, kept)]
+    across = kept
+    if is_partial := dropped.issuperset(cut_off):
+        across = sorted(set().union(*(gaps[rank] for rank in cut_off)) - dropped)
+    sides = [names_of([targets[rank].name for rank in side]) for side in (cut_off, across)]
     text = "the training network separates {} from {}".format(*sides)
     rivals = [one for one in groups if len(one) >= len(kept) and not targets[one[0]].fault]
-    if len(rivals) > 1 or targets[kept[0]].fault:
+    if len(rivals) > 1 or targets[kept[0]].fault or (is_partial and len(across) <= len(cut_off)):
         text += ", and either side may be at fault"
     is_widespread = len(cut_off) > len(kept) or all(one.fault for one in targets)
     holders = {rank for rank, one in enumerate(targets) if one.has_state}
@@ -132,7 +140,7 @@ def find_partition(
     else:  # Unless a few nodes stand out, the job's settings are wrong.
         stand_out = len(cut_off) < len(kept) or all(targets[one].fault for one in cut_off)
         is_awaited, is_needed = stand_out and not is_widespread, False
-    evidence = _evidence(targets, results, {*kept})
+    evidence = _evidence(targets, results, master, {*kept})
     return Partition(kept, cut_off, f"{text}: {evidence}", is_widespread, is_awaited, is_needed)
 
 
@@ -141,7 +149,7 @@ def _groups(targets: list[PingTarget], results: list[Result]) -> list[list[int]]
 
     def are_linked(one: int, other: int) -> bool:
         # No world starts unless all its nodes reach one store. Rank 0 has that now.
-        if bool(results[one].missed_master) != bool(results[other].missed_master):
+        if bool(results[one].master_error) != bool(results[other].master_error):
             return False
         return other not in results[one].errors and one not in results[other].errors
 
@@ -160,6 +168,34 @@ def _groups(targets: list[PingTarget], results: list[Result]) -> list[list[int]]
     return sorted(groups)
 
 
+def _gaps(groups: list[list[int]], results: list[Result]) -> dict[int, set[int]]:
+    """Return the nodes that miss each other within a group. A world may need any pair."""
+    gaps = defaultdict[int, set[int]](set)
+    for group in map(set, groups):
+        for rank in group:
+            for peer in group.intersection(results[rank].errors):
+                gaps[rank].add(peer)
+                gaps[peer].add(rank)
+    return gaps
+
+
+def _close(gaps: dict[int, set[int]], targets: list[PingTarget]) -> set[int]:
+    """Return few nodes without which no gap is left: newcomers first, then who misses the most."""
+    dropped: set[int] = set()
+
+    def place(rank: int) -> tuple[bool, int, int]:
+        return targets[rank].has_state, -len(gaps[rank] - dropped), -rank
+
+    queue = sorted((place(rank), rank) for rank in gaps)
+    while queue:
+        was, rank = heapq.heappop(queue)
+        if was != place(rank):
+            heapq.heappush(queue, (place(rank), rank))
+        elif gaps[rank] - dropped:
+            dropped.add(rank)
+    return dropped
+
+
 def _with_untested(targets: list[PingTarget], groups: list[list[int]]) -> list[list[int]]:
     """They go with the largest group that has a link. Without one, they leave all such in doubt."""
     if not (untested := set(range(len(targets))).difference(*groups)):
@@ -172,7 +208,7 @@ def _with_untested(targets: list[PingTarget], groups: list[list[int]]) -> list[l
     )
 
 
-def _evidence(targets: list[PingTarget], results: list[Result], kept: set[int]) -> str:
+def _evidence(targets: list[PingTarget], results: list[Result], master: str, kept: set[int]) -> str:
     if broken := next((one for one in targets if one.fault), None):
         return f"on {broken.name}, {broken.fault}"
     missed = (
@@ -181,6 +217,10 @@ def _evidence(targets: list[PingTarget], results: list[Result], kept: set[int]) 
         for peer, error in result.errors.items()
         if (rank in kept) != (peer in kept)
     )
-    stores = ((rank, f"MASTER_ADDR {why}") for rank, (_, _, why) in enumerate(results) if why)
+    stores = (
+        (rank, f"MASTER_ADDR {master} ({result.master_error})")
+        for rank, result in enumerate(results)
+        if result.master_error
+    )
     rank, what = next(itertools.chain(missed, stores))
     return f"{targets[rank].name} did not reach {what}"

@@ -10,6 +10,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rdzv.engine import transport
+from rdzv.engine.background import LazyThread
+from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.agent.network.partition import REFUSED, TOO_LARGE, PingTarget
 from rdzv.torch.port import bind_free_port
 
@@ -21,6 +23,9 @@ PING_S = 3.0
 
 LOOK_S = 0.02
 """Nothing signals that a ping's bytes were acknowledged, so look this often."""
+
+LOOKUP_S = 15.0
+"""A name server that is down costs each query 5 s, although the next one may answer."""
 
 BACKLOG = 128
 """It holds the pings of one test, and older kernels allow no more than this."""
@@ -52,6 +57,8 @@ def ping_all(
     peers: Mapping[int, PingTarget], own_host: str, sleep: Callable[[float], None]
 ) -> dict[int, str]:
     """Return the errors. A link-local address needs the name of this node's interface."""
+    named = {rank: one for rank, one in peers.items() if one.port and not _is_address(one.host)}
+    errors = {rank: _ping_name(one, own_host, sleep) for rank, one in named.items()}
     _, percent, interface = own_host.partition("%")
 
     def scoped(host: str) -> str:
@@ -61,16 +68,45 @@ def ping_all(
         pings = {
             rank: stack.enter_context(contextlib.closing(TcpPing(scoped(one.host), one.port)))
             for rank, one in peers.items()
-            if one.port
+            if one.port and rank not in named
         }
         deadline = time.monotonic() + PING_S
         while sum(not one.is_over() for one in pings.values()) and time.monotonic() < deadline:
             sleep(LOOK_S)
-    return {rank: one.error for rank, one in pings.items() if one.error}
+    errors |= {rank: one.error for rank, one in pings.items()}
+    return {rank: error for rank, error in errors.items() if error}
 
 
-def is_address(host: str) -> bool:
-    """A name cannot be pinged, because its lookup could block."""
+def _ping_name(peer: PingTarget, own_host: str, sleep: Callable[[float], None]) -> str:
+    """Try its addresses in turn, as the workers do. A refusal says more than a missing route."""
+    hosts, error = _look_up(peer.host, sleep)
+    for host in hosts:
+        if not (errors := ping_all({0: peer._replace(host=host)}, own_host, sleep)):
+            return ""
+        error = error if error == REFUSED else errors[0]
+    return error
+
+
+def _look_up(name: str, sleep: Callable[[float], None]) -> tuple[list[str], str]:
+    """Return the addresses, or an error. The caller must serve its workers meanwhile."""
+    answer: Latch[tuple[list[str], str]] = Latch()
+
+    def ask() -> None:
+        try:
+            rows = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)
+            answer.set(([str(row[4][0]) for row in rows], ""))
+        except (OSError, UnicodeError) as error:
+            answer.set(([], f"name lookup failed: {error}"))
+
+    thread, deadline = LazyThread("rdzv-lookup", ask), time.monotonic() + LOOKUP_S
+    thread.start()
+    while not answer.is_set() and time.monotonic() < deadline:
+        sleep(LOOK_S)
+    thread.join(LOOK_S)
+    return answer.value or ([], "name lookup timed out")
+
+
+def _is_address(host: str) -> bool:
     try:
         _address(host, 0)
     except (OSError, UnicodeError):

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from rdzv.torch.inprocess.agent.network.outage import Extent, Outage
 from rdzv.torch.inprocess.agent.network.partition import (
+    REFUSED,
     TOO_LARGE,
     Needs,
     Partition,
@@ -21,6 +22,9 @@ from rdzv.torch.inprocess.patience import CUT_OFF_S, RETRIES_MAX
 
 FLAPPING_WORLDS = 4
 """After so many failed worlds, a port that returns would only fail again."""
+
+WATCHED_MAX = 8
+"""A node that was cut off waits for any of this many others. Some may leave the job meanwhile."""
 
 DOUBT = (
     "The ranks did connect, so a firewall may stop only these pings. "
@@ -48,6 +52,8 @@ class Findings(NamedTuple):
 
     targets: list[PingTarget]
     results: list[Result]
+    master: str
+    """The generation's MASTER_ADDR."""
 
     def unrefuted(self) -> "Findings":
         """A firewall may stop only the pings. So after a world that connected, only MTUs count."""
@@ -57,7 +63,7 @@ class Findings(NamedTuple):
             Result({rank: why for rank, why in errors.items() if why == TOO_LARGE}, waited_s)
             for errors, waited_s, _ in self.results
         ]
-        return Findings(self.targets, results)
+        return self._replace(results=results)
 
 
 class Ruling(NamedTuple):
@@ -84,6 +90,16 @@ class Ruling(NamedTuple):
         targets, partition = self.findings.targets, self.partition
         may_end = partition.is_awaited or any(targets[one].has_state for one in partition.kept)
         return bool(targets[rank].fault) or (rank in partition.cut_off and may_end)
+
+    def to_watch(self, rank: int) -> tuple[list[PingTarget], bool]:
+        """Return what a node that is left out pings to see the fault end, and whether it can."""
+        (targets, results, master), kept = self.findings, self.partition.kept
+        unreached = {one for one, why in results[rank].errors.items() if why != REFUSED}
+        sees_fault = bool(targets[rank].fault or unreached)
+        if not sees_fault and results[rank].master_error not in ("", REFUSED):
+            return [targets[0]._replace(host=master)], True
+        watched = [one for one in kept if one in unreached] or kept
+        return [targets[one] for one in watched[:WATCHED_MAX]], sees_fault
 
     def yields_to_spares(self, rank: int) -> bool:
         """Return True if `remedy` needs to know the spares."""
@@ -160,7 +176,7 @@ class Judge:
 
     def _timed(self, now: float, found: Ruling) -> Ruling:
         """All nodes that are cut off go by the same figure, so that they give up together."""
-        (targets, results), partition = found.findings, found.partition
+        (targets, results, _), partition = found.findings, found.partition
         patience_s = self._longest_s if partition.is_needed else CUT_OFF_S
         found = found._replace(patience_s=patience_s, skipped_s=self._skipped_s)
         names = frozenset(targets[one].name for one in partition.cut_off)

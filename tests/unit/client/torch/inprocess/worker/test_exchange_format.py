@@ -105,6 +105,12 @@ FORMATS[11] = FORMATS[10] | {
         "errors waited_s missed_master",
     ],
 }
+FORMATS[12] = FORMATS[11] | {
+    "fields of the agents": [
+        *FORMATS[11]["fields of the agents"][:2],
+        "errors waited_s master_error",
+    ],
+}
 
 
 class Survivor(Courier):

@@ -3,6 +3,7 @@
 import dataclasses
 import socket
 from collections.abc import Sequence
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -13,7 +14,7 @@ from rdzv import interfaces
 from rdzv.blocking import Generation
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
-from rdzv.torch.inprocess.agent.network import isolation, monitor, ping, ruling
+from rdzv.torch.inprocess.agent.network import isolation, monitor, ping, rdma, ruling
 from rdzv.torch.inprocess.agent.network.partition import (
     REFUSED,
     TOO_LARGE,
@@ -30,6 +31,7 @@ from rdzv_proto.messages import Interface
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
 from tests.unit.client.torch.inprocess.agent.hosts import Host, pair
+from tests.unit.client.torch.inprocess.agent.network.adapters import Adapter
 
 pytestmark = pytest.mark.torch
 
@@ -131,7 +133,7 @@ def test_the_job_waits_if_all_nodes_lose_the_address_that_they_have_trained_with
     monkeypatch.setattr(interfaces, "addresses", lambda *_: [*rows])
     monkeypatch.setattr(monitor.NetworkMonitor, "_settings", {"GLOO_SOCKET_IFNAME": "ib0"})
     hosts = pair(cluster)
-    until(lambda: all(one.node.training_host for one in hosts), TIMEOUT_S, "both have trained")
+    until(lambda: all(one.node.network.host for one in hosts), TIMEOUT_S, "both have trained")
     lost = rows.pop(0)
     fail_and_never_connect(hosts)
     until(lambda: "lost its address 127.0.0.1" in cluster.servers[0].log, TIMEOUT_S, "it is found")
@@ -162,6 +164,42 @@ def test_a_node_that_has_missed_master_addr_returns_when_it_reaches_that(
         fail_and_never_connect(hosts)
         broken.gets(Do.RELEASE)
     broken.supervisor.network.await_return(lambda: pytest.fail("it waits"))
+
+
+def test_a_master_addr_that_is_a_name_is_tried_too() -> None:
+    node = Mock(server_store=False, client=Mock(options=Mock(join_timeout_s=1)))
+    own = monitor.NetworkMonitor(node, Mock(), Mock(), lambda *_: None, lambda: False)
+    with ping.listen() as first:
+        targets = [PingTarget("n", True, "127.0.0.1", first.getsockname()[1], has_trained=True)] * 2
+        good, bad = (
+            own._ping(Mock(rank=1, master=Mock(host=name)), targets, "")
+            for name in ("localhost", "a..b")
+        )
+    assert good == Result({})
+    assert "name lookup failed" in bad.master_error
+
+
+@pytest.mark.parametrize("ports", [1, 2])
+def test_a_node_whose_rdma_port_is_down_gives_up_alone_and_returns_if_it_has_another(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ports: int
+) -> None:
+    monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
+    monkeypatch.setattr(monitor.NetworkMonitor, "_settings", {"GLOO_SOCKET_IFNAME": "lo"})
+    monkeypatch.setattr(rdma, "SYS_CLASS", tmp_path)
+    devices = [Adapter(tmp_path, number) for number in range(ports)]
+    for one in devices:
+        cluster.enter_context(one.file.open())
+    hosts = healthy, broken = pair(cluster)
+    until(lambda: all(one.supervisor.network._rdma_ports for one in hosts), TIMEOUT_S, "they train")
+    healthy.supervisor.network._rdma_ports = []  # Both nodes share this process.
+    devices[0].set_state("1: DOWN")
+    fail_twice(hosts)
+    broken.gets(Do.RELEASE)
+    assert healthy.enters().environment["WORLD_SIZE"] == "1"
+    assert "on b, the RDMA port mlx5_0:1 is down" in cluster.servers[0].log
+    waits = Mock(return_value=True)
+    broken.supervisor.network.await_return(waits)
+    assert waits.called == (ports == 1)
 
 
 @pytest.mark.parametrize("size", [25, monitor.MASTER_PINGS_MAX, 300])
@@ -283,7 +321,7 @@ def test_a_node_that_the_job_needs_gives_up_only_for_a_spare(
 
 def test_the_next_workers_of_a_node_know_that_it_has_trained(cluster: Cluster) -> None:
     host, _ = pair(cluster)
-    until(lambda: host.node.has_trained, TIMEOUT_S, "the node has trained")
+    until(lambda: host.node.network.has_trained, TIMEOUT_S, "the node has trained")
     server = Mock()
     later = monitor.NetworkMonitor(host.node, host.pool, server, lambda *_: None, lambda: False)
     cluster.callback(later.close)
@@ -468,7 +506,11 @@ def test_even_a_node_that_is_needed_gives_up_for_its_flapping_port_before_all_do
     for _ in range(RETRIES_MAX - 1):
         for host in hosts:
             host.enters()
-        until(lambda: all(one.node.has_trained for one in hosts), TIMEOUT_S, "both have the state")
+        until(
+            lambda: all(one.node.network.has_trained for one in hosts),
+            TIMEOUT_S,
+            "both have the state",
+        )
         plug(broken, DEAD)
         found = cluster.servers[0].log.count("separates")
         fail(hosts)
@@ -494,8 +536,8 @@ def test_a_node_whose_link_dies_again_as_it_returns_uses_up_no_restart(
     cluster: Cluster, has_trained: bool
 ) -> None:
     hosts = holder, back = pair(cluster)
-    until(lambda: back.node.has_trained, TIMEOUT_S, "both have trained")
-    back.supervisor._new, back.node.has_trained = True, has_trained
+    until(lambda: back.node.network.has_trained, TIMEOUT_S, "both have trained")
+    back.supervisor._new, back.node.network.has_trained = True, has_trained
     plug(back, DEAD)
     fail_and_never_connect(hosts)
     assert holder.enters().environment["WORLD_SIZE"] == ("1" if has_trained else "2")

@@ -41,7 +41,7 @@ def judge(
         Result({peer: "timed out" for peer in ring.peers_of(rank) if fails(rank, peer)})
         for rank in range(size)
     ]
-    return find_partition(targets, results, Needs(min_nodes))
+    return find_partition(targets, results, "10.0.0.1", Needs(min_nodes))
 
 
 def cut_off(partition: Partition | None) -> list[int]:
@@ -112,16 +112,42 @@ def test_a_node_without_the_network_of_master_addr_is_left_out(
 ) -> None:
     broken = data.draw(st.integers(0, size - 1))
     targets = [PingTarget(f"n{rank}", True, "10.1.0.1", 1) for rank in range(size)]
-    missed = Result({}, missed_master="10.0.0.1 (timed out)")
+    missed = Result({}, master_error="timed out")
     results = [missed if rank and broken in (0, rank) else Result({}) for rank in range(size)]
-    partition = find_partition(targets, results, Needs())
+    partition = find_partition(targets, results, "10.0.0.1", Needs())
     assert partition is not None
     assert partition.cut_off == [broken]
     assert partition.text.endswith(f"n{broken or 1} did not reach MASTER_ADDR 10.0.0.1 (timed out)")
 
 
-def test_one_broken_pair_blames_neither() -> None:
-    assert judge(3, lambda *pair: {*pair} == {0, 1}) is None
+@pytest.mark.parametrize(("new", "left_out", "other"), [((), 1, 0), ((0,), 0, 1)])
+def test_one_broken_pair_costs_one_of_the_two_and_blames_neither(
+    new: tuple[int, ...], left_out: int, other: int
+) -> None:
+    partition = judge(4, lambda *pair: {*pair} == {0, 1}, new=new)
+    assert partition is not None
+    assert partition.cut_off == [left_out]
+    shown = network_fault(Mock(reason=partition.text))
+    assert shown == f"the network failed between n{other} and n{left_out}"
+
+
+def test_a_node_that_misses_several_others_is_left_out_and_blamed() -> None:
+    partition = judge(5, lambda one, other: one == 0 and other > 2)
+    assert partition is not None
+    assert partition.text.startswith("the training network separates n0 from n3, n4: n0 did not")
+
+
+def test_of_two_racks_that_miss_only_each_other_one_stays() -> None:
+    assert cut_off(judge(9, lambda *pair: {one % 3 for one in pair} == {0, 1})) == [1, 4, 7]
+
+
+@given(st.integers(2, 9), st.data())
+def test_the_nodes_that_are_kept_all_reach_each_other(size: int, data: st.DataObject) -> None:
+    ranks = st.integers(0, size - 1)
+    broken, new = data.draw(st.sets(st.tuples(ranks, ranks))), data.draw(st.sets(ranks))
+    left_out = cut_off(judge(size, lambda *pair: pair in broken, new=new))
+    assert all(one == other or {one, other} & {*left_out} for one, other in broken)
+    assert new == {*range(size)} or {*range(size)} - new - {*left_out}, "a holder is kept"
 
 
 def test_of_two_nodes_the_first_stays_unless_it_knows_of_a_fault() -> None:
@@ -191,7 +217,9 @@ def test_newcomers_do_not_shorten_the_wait_for_a_switch_that_has_all_of_the_stat
 
 def test_a_job_whose_workers_have_all_restarted_still_waits_for_the_network() -> None:
     targets = [PingTarget(name, has_state=False, port=1, has_trained=True) for name in "ab"]
-    partition = find_partition(targets, [Result({1: "timed out"}), Result({})], Needs(2))
+    partition = find_partition(
+        targets, [Result({1: "timed out"}), Result({})], "10.0.0.1", Needs(2)
+    )
     assert partition is not None
     assert (partition.is_awaited, partition.is_needed) == (True, True)
 
@@ -208,7 +236,7 @@ def test_in_a_job_that_has_trained_only_those_who_are_cut_off_pay(
         PingTarget("n", rank in holders, "", 1, "x" * (rank in dead), has_trained=rank in trained)
         for rank in range(size)
     ]
-    partition = find_partition(targets, [Result({})] * size, Needs())
+    partition = find_partition(targets, [Result({})] * size, "10.0.0.1", Needs())
     assert partition is not None
     assert partition.is_awaited or (holders and holders <= {*partition.kept})
 

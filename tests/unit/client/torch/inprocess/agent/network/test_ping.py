@@ -2,12 +2,16 @@
 
 import select
 import socket
+import threading
+import time
 from contextlib import closing
+from typing import Any
 
 import pytest
 
-from rdzv.torch.inprocess.agent.network.partition import REFUSED
-from rdzv.torch.inprocess.agent.network.ping import BACKLOG, TcpPing, drop_pings, is_address, listen
+from rdzv.torch.inprocess.agent.network import ping as pings
+from rdzv.torch.inprocess.agent.network.partition import REFUSED, PingTarget
+from rdzv.torch.inprocess.agent.network.ping import BACKLOG, TcpPing, drop_pings, listen
 from tests.kit import netns
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
@@ -47,9 +51,41 @@ def test_a_ping_that_is_dropped_before_it_has_sent_succeeds_too() -> None:
         assert ping.error == ""
 
 
-def test_a_name_is_never_looked_up() -> None:
+def test_one_attempt_never_looks_up_a_name() -> None:
     assert "name lookup failed" in error_of("localhost", 1)
-    assert [*map(is_address, ["localhost", "", "10.0.0.1", "::1"])] == [False, False, True, True]
+
+
+def error_of_name(name: str, port: int) -> str:
+    return pings.ping_all({7: PingTarget("n", True, name, port)}, "", time.sleep).get(7, "")
+
+
+def test_a_name_is_reached_if_any_of_its_addresses_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = socket.getaddrinfo
+
+    def look_up(host: str, port: int, **how: Any) -> list[Any]:
+        hosts = ["127.0.0.2", "127.0.0.1"] if host == "n0" and "flags" not in how else [host]
+        return [row for one in hosts for row in real(one, port, **how)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        assert error_of_name("n0", port) == ""
+    assert error_of_name("n0", port) == REFUSED
+    assert "name lookup failed" in error_of_name("a..b", port)
+
+
+def test_a_name_server_that_hangs_holds_up_no_test(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_over = threading.Event()
+
+    def look_up(*_: object, flags: int = 0, **_how: object) -> None:
+        if not flags:
+            is_over.wait(TIMEOUT_S)
+        raise socket.gaierror
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr(pings, "LOOKUP_S", 0.05)
+    assert error_of_name("n0", 1) == "name lookup timed out"
+    is_over.set()
 
 
 @pytest.mark.root

@@ -38,7 +38,7 @@ class Course(NamedTuple):
         return 2 * len(self.dead_at(now)) > self.size
 
     def findings_at(self, now: float, waited_s: float = 0.0) -> Findings:
-        dead, findings = self.dead_at(now), Findings([], [])
+        dead, findings = self.dead_at(now), Findings([], [], "10.0.0.1")
         for rank in range(self.size):
             fault = "no link" if rank in dead and not self.has_carrier else ""
             target = PingTarget(f"n{rank}", True, port=1, fault=fault, has_trained=True)
@@ -147,3 +147,11 @@ def test_a_newcomer_that_is_cut_off_pays_unless_its_settings_have_worked_and_its
     assert ruling is not None
     expected = [Remedy.REJOIN, Remedy.REJOIN, Remedy.RESTART] if has_relapsed else [Remedy.TRY] * 3
     assert [ruling.remedy(rank) for rank in range(3)] == expected
+
+
+def test_a_node_that_misses_only_some_others_waits_for_those() -> None:
+    findings = Course(4, 1, [(1, set())]).findings_at(0)
+    findings.results[3].errors[1] = "timed out"
+    ruling = Judge(Needs(), JOIN_TIMEOUT_S).decide(0, findings)
+    assert ruling is not None
+    assert ruling.to_watch(3) == ([findings.targets[1]], True)
