@@ -156,6 +156,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The script's own text calls `elastic()`. If that changes, the script has been edited."""
     unread: bool = False
     """The script is no file that the agent could read, so `calls_elastic` says nothing."""
+    missing: bool = False
+    """The script is a file that does not exist, so the workers will fail at once."""
 
 
 class Allocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -49,6 +49,8 @@ class Command(NamedTuple):
     """They may hold secrets, so they never leave this process."""
     opaque: bool = False
     """The script and arguments do not identify the job, so equal commands may be different jobs."""
+    is_file: bool = False
+    """The script is a path. A module or a function may be found elsewhere."""
 
 
 def find_command() -> Command:
@@ -92,7 +94,7 @@ def of_entrypoint(entrypoint: Callable[..., object] | str, args: Sequence[object
         return _of_program(entrypoint, words)._replace(opaque=opaque)
     name = getattr(entrypoint, "__qualname__", type(entrypoint).__name__)
     if name == "run_script_path" and words:  # torchrun --run-path
-        return Command(os.path.abspath(words[0]), words[1:])
+        return Command(os.path.abspath(words[0]), words[1:], is_file=True)
     process = of_this_process()
     # A function also depends on its closure and on global variables.
     return Command(f"{process.script}:{name}", [*process.arguments, *words], opaque=True)
@@ -107,10 +109,10 @@ def _of_program(program: str, words: list[str]) -> Command:
                 local = os.path.isdir(top) or os.path.isfile(f"{top}.py")
                 return Command(os.path.abspath(module) if local else module, arguments)
             case [script, *arguments] if not script.startswith("-"):
-                return Command(os.path.abspath(script), arguments)
+                return Command(os.path.abspath(script), arguments, is_file=True)
             case _:
                 pass
-    return Command(os.path.abspath(shutil.which(program) or program), words)
+    return Command(os.path.abspath(shutil.which(program) or program), words, is_file=True)
 
 
 def of_this_process() -> Command:
@@ -149,6 +151,7 @@ def identify(
         opaque=command.opaque or not folder,
         calls_elastic=bool(_CALLS_ELASTIC.search(text)),
         unread=not text,
+        missing=command.is_file and not os.path.exists(command.script),
     )
 
 

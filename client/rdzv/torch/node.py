@@ -109,7 +109,7 @@ class Node:
     ) -> Join:
         """Build a join. The client must be connected, so that it knows its address."""
         self.reserve_port()
-        host = self.local_addr or self.engine.local_host
+        host = self.store_host
         address = Address(
             host=host,
             port=0 if self._next_port is None else self._next_port.port,
@@ -127,6 +127,11 @@ class Node:
             self._port.release()
         self._port, self._next_port = self._next_port, None
         return generation
+
+    @property
+    def store_host(self) -> str:
+        """The address that this node offers as MASTER_ADDR."""
+        return self.local_addr or self.engine.local_host
 
     @property
     def store_lost(self) -> bool:

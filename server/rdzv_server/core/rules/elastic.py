@@ -88,7 +88,10 @@ def _learn(tables: Tables, run: Run, found: Iterable[msg.Launch]) -> None:
 
 def _ask_to_warm_up(tables: Tables, run: Run, member: Member) -> None:
     join = member.join
-    if join and join.workers == "stopped" and join.launch and _is_elastic(run, join.launch):
+    if not (join and join.workers == "stopped" and join.launch and run.elastic_launches):
+        return
+    # Workers without a script cannot train alone. In a warm-up, their failure disturbs nobody.
+    if join.launch.missing or _is_elastic(run, join.launch):
         refusal = Refused(ErrorCode.WARM_UP_FIRST, f"run {run.id!r} is elastic").reply()
         generations.refuse_join(tables, run, member, refusal)
         tables.touch(run)
@@ -100,8 +103,10 @@ def _is_elastic(run: Run, launch: msg.Launch) -> bool:
 
 def _runs_alike(one: msg.Launch, other: msg.Launch) -> bool:
     """A replacement that is not known costs the job its state. So its script may be edited, lie in
-    another folder, or run under another user. If it is missing, the node fails alone.
+    another folder, or run under another user. If its text calls `elastic()`, it may also have other
+    arguments, such as `--resume`.
     """
     has_name = one.script.rpartition("/")[2] == other.script.rpartition("/")[2]
     calls_alike = one.calls_elastic == other.calls_elastic or one.unread or other.unread
-    return has_name and calls_alike and one.arguments == other.arguments
+    both_call = one.calls_elastic and other.calls_elastic
+    return has_name and (both_call or (calls_alike and one.arguments == other.arguments))

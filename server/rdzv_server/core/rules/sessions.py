@@ -158,8 +158,10 @@ def heard(tables: Tables, session: Session) -> None:
 
 def unread(tables: Tables, connection: ConnectionState | None) -> None:
     """Note a node whose socket is gone. It must not pass for one that a fault has spared."""
-    session = None if connection is None else connection.session
-    if session is not None and session.role is Role.NODE:
+    if connection is None or (session := connection.session) is None:
+        return
+    connection.is_cut = True
+    if session.role is Role.NODE:
         tables.silence.disconnects.note_absent(session.id)
 
 
@@ -281,6 +283,9 @@ def set_read_only(tables: Tables, reason: str) -> None:
 def hurry_absent(tables: Tables, run: Run) -> None:
     """Shorten the wait for the disconnected sessions of a closed run. Each holds a place."""
     for session in (one for one in tables.sessions.values() if one.run_id == run.id):
+        if (connection := session.connection) is not None and connection.is_cut:
+            connection_lost(tables, connection, "it did not read")
+            tables.close(connection)
         if not session.suspect:
             continue
         if session.member or leases.expires_at(tables, session) > tables.t + CLOSED_S:

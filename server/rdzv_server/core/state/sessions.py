@@ -48,6 +48,8 @@ class ConnectionState(Struct):
     """The key id of its token."""
     user: str = ""
     """The person that a tool named in its hello."""
+    is_cut: bool = False
+    """Its socket is gone because the peer did not read. Its session still has the whole lease."""
 
     @property
     def tool_account(self) -> str:

@@ -82,7 +82,7 @@ def run_script_path() -> None:
 
 
 def test_all_ways_to_start_a_script_are_one_command() -> None:
-    expected = (os.path.abspath("train.py"), ["--lr=1"], False)
+    expected = (os.path.abspath("train.py"), ["--lr=1"], False, True)
     assert of_entrypoint(sys.executable, ["-u", "train.py", "--lr=1"]) == expected
     assert of_entrypoint("python3", ["./train.py", "--lr=1"]) == expected
     assert of_entrypoint("./train.py", ["--lr=1"]) == expected
@@ -115,3 +115,11 @@ def test_a_function_is_known_by_its_name_and_plain_arguments() -> None:
 def test_functions_and_containers_cannot_be_compared() -> None:
     assert of_entrypoint(min, []).opaque
     assert of_entrypoint("train", [{"lr": 0.1}]).opaque
+
+
+@pytest.mark.parametrize(
+    ("words", "is_missing"), [([__file__], False), (["trian.py"], True), (["-m", "trainer"], False)]
+)
+def test_only_a_file_can_be_missing(words: list[str], is_missing: bool) -> None:
+    command = of_entrypoint(sys.executable, words)
+    assert identify("job", 2, command, {}, spare=False)[1].missing is is_missing

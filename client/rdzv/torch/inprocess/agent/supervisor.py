@@ -566,7 +566,7 @@ class Supervisor:
         if self._join.needs_restart:
             raise RestartError(
                 "a node of the new generation is not known to be elastic. If its script uses "
-                "elastic() with other arguments, start it with --rdzv-conf=elastic=yes"
+                "elastic() under another command, start it with --rdzv-conf=elastic=yes"
             )
         self._check_deadlines(now)
 

@@ -5,7 +5,7 @@ import pytest
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core.events import Authenticated, StorageTrouble
+from rdzv_server.core.events import Authenticated, StorageTrouble, Unread
 from rdzv_server.core.rules.actions import Action
 from tests.lab import RUN, Lab, Wire, code, policy
 
@@ -71,6 +71,14 @@ def test_closing_a_run_frees_the_places_of_its_absent_nodes(lab: Lab, since: str
     assert len(lab.core.tables.sessions) == 3, "S33: they may be on their way back"
     lab.advance(2)
     assert not lab.core.tables.sessions
+
+
+def test_closing_a_run_frees_the_places_of_nodes_that_were_cut_for_not_reading(lab: Lab) -> None:
+    cut, _ = lab.nodes("cut", "connected", rules=policy(9), lease_s=3_600)
+    lab.handle(Unread(cut.join().wire.conn))
+    lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
+    lab.advance(16)
+    assert [one.node_id for one in lab.core.tables.sessions.values()] == ["connected"]
 
 
 def test_closing_a_run_frees_the_places_of_sessions_that_never_joined(lab: Lab) -> None:

@@ -85,6 +85,30 @@ def test_a_script_that_is_missing_has_not_lost_its_call_of_elastic(lab: Lab, unr
     assert (new.code is ErrorCode.WARM_UP_FIRST) == unread
 
 
+@pytest.mark.parametrize(
+    ("launch", "warms_up"),
+    [
+        (msg.Launch(script="train.py", arguments=b"--resume", calls_elastic=True), True),
+        (msg.Launch(script="train.py", arguments=b"--resume"), False),
+        (msg.Launch(script="train.py", arguments=b"--resume", unread=True), False),
+        (msg.Launch(script="other.py", calls_elastic=True), False),
+        (msg.Launch(script="trian.py", arguments=b"--resume", unread=True, missing=True), True),
+    ],
+)
+def test_another_command_warms_up_if_it_is_unlikely_to_train_alone(
+    lab: Lab, launch: msg.Launch, warms_up: bool
+) -> None:
+    a, new = lab.nodes("a", "b", rules=policy(2))
+    a.join(workers="ready", launch=msg.Launch(script="train.py", calls_elastic=True))
+    new.join(workers="stopped", launch=launch)
+    assert (new.code is ErrorCode.WARM_UP_FIRST) == warms_up
+
+
+def test_a_missing_script_makes_no_ordinary_job_elastic(lab: Lab) -> None:
+    only = lab.node("a", rules=policy(1))
+    assert only.join(workers="stopped", launch=msg.Launch(script="x.py", missing=True)).joined
+
+
 def test_a_node_that_warms_up_learns_that_the_job_has_finished(lab: Lab) -> None:
     (only,) = training(lab, policy(1), "a")
     late = lab.node("b", rules=policy(1))

@@ -11,7 +11,8 @@ from typing import NamedTuple
 from rdzv.errors import JoinTimeout
 from rdzv.interfaces import TrainingAddress
 from rdzv.torch.inprocess.agent.network import ping
-from rdzv.torch.inprocess.agent.network.partition import REFUSED, Needs, PingTarget
+from rdzv.torch.inprocess.agent.network.partition import Needs
+from rdzv.torch.inprocess.agent.network.ruling import Watch
 from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S
 from rdzv_proto.messages import MemberPage
 
@@ -34,10 +35,7 @@ def probation_s(given_up_at: list[float], now: float, limit_s: float) -> float:
 class Isolation(NamedTuple):
     """What a node knows after a test has found it cut off."""
 
-    unreached: list[PingTarget]
-    """Some of the nodes that have gone on without it."""
-    sees_fault: bool
-    """Its own link or pings have failed. It cannot see a firewall that only lets nothing in."""
+    watch: Watch
     needs: Needs
     address: Callable[[], TrainingAddress]
 
@@ -56,7 +54,7 @@ class Isolation(NamedTuple):
         """
         if not steady_s and self._is_over():
             return True
-        if not self.sees_fault:
+        if not self.watch.sees_fault:
             limit_s /= 2  # Others that wait for this node give up after the whole time.
         warn(self._plan(limit_s, steady_s))
         deadline, ask_at, back_at = time.monotonic() + limit_s, 0.0, math.inf
@@ -80,7 +78,7 @@ class Isolation(NamedTuple):
         return back_at < math.inf
 
     def _plan(self, limit_s: float, steady_s: float) -> str:
-        if not self.sees_fault:
+        if not self.watch.sees_fault:
             return f"this node cannot see when the fault ends, and tries again in {limit_s:g} s"
         if not steady_s:
             return f"new workers start when this node reaches the others, within {limit_s:g} s"
@@ -94,7 +92,7 @@ class Isolation(NamedTuple):
         if page is None or len(page.members) < page.total:
             return False
         staying = {one.node_id for one in page.members if not one.drained}
-        return staying.isdisjoint(one.name for one in self.unreached)
+        return staying.isdisjoint(one.name for one in self.watch.peers)
 
     def _is_needed(self, page: MemberPage | None) -> bool:
         """The participants come first on the page. Between two generations there are none."""
@@ -104,10 +102,9 @@ class Isolation(NamedTuple):
         return not self.needs.are_met_by(one.domain for one in others)
 
     def _is_over(self) -> bool:
-        """A refusal is an answer too. The others close their ports with their workers."""
         host, fault = self.address()
-        if fault or not self.sees_fault:
+        if fault or not self.watch.sees_fault:
             return False
-        peers = dict(enumerate(one for one in self.unreached if one.port))
+        peers = dict(enumerate(one for one in self.watch.peers if one.port))
         errors = ping.ping_all(peers, host, time.sleep)
-        return not peers or any(errors.get(one, REFUSED) == REFUSED for one in peers)
+        return not peers or any(errors.get(one) in (None, *self.watch.answers) for one in peers)

@@ -17,6 +17,8 @@ from rdzv.torch.inprocess.agent.network import ping, rdma
 from rdzv.torch.inprocess.agent.network.isolation import Isolation, probation_s
 from rdzv.torch.inprocess.agent.network.partition import (
     REFUSED,
+    STORE_ANSWERS,
+    TOO_LARGE,
     Needs,
     PingTarget,
     Result,
@@ -69,6 +71,7 @@ class NetworkMonitor:
         """Those that the workers had in their first world."""
         self._listener: socket.socket | None = None
         """It stays open after a test. A node that is cut off pings it until it is back."""
+        self._bound_to = ""
         self._is_testing = False
         options = node.client.options
         self._needs = Needs(options.min_nodes, options.node_unit)
@@ -140,7 +143,7 @@ class NetworkMonitor:
         rank = generation.rank
         self._isolation = None
         if ruling.is_left_out(rank):
-            self._isolation = Isolation(*ruling.to_watch(rank), self._needs, self._address)
+            self._isolation = Isolation(ruling.to_watch(rank), self._needs, self._address)
         if any(one.fault for one in ruling.findings.targets):
             self._rejoins_for = ruling.reason
         if ruling.warning:
@@ -169,6 +172,7 @@ class NetworkMonitor:
         own = PingTarget(
             options.node_id, has_state, host.partition("%")[0], port, fault, has_connected,
             options.domain, self._record.has_trained, 0 < self._record.returns <= RETURNS_MAX,
+            self._node.store_host,
         )  # fmt: skip
         if (targets := self._gather(generation, "addresses", own)) is None:
             return None
@@ -178,6 +182,7 @@ class NetworkMonitor:
 
     def _ping(self, generation: Generation, targets: list[PingTarget], host: str) -> Result:
         peers = {one: targets[one] for one in Ring(targets).peers_of(generation.rank)}
+        stores = {rank: one.at_store() for rank, one in peers.items() if rank}
         master, is_small = generation.master, len(targets) <= MASTER_PINGS_MAX
         # If a job has never trained, MASTER_ADDR is rather wrong on all nodes.
         has_master = any(one.has_trained for one in targets) and not self._node.server_store
@@ -185,8 +190,15 @@ class NetworkMonitor:
             port = targets[0].port if is_small else master.port
             peers[MASTER] = targets[0]._replace(host=master.host, port=port)
         errors = ping.ping_all(peers, host, self._sleep)
-        error = errors.pop(MASTER, "")
-        return Result(errors, master_error=error if is_small or error != REFUSED else "")
+        if (error := errors.pop(MASTER, "")) == TOO_LARGE or (error == REFUSED and not is_small):
+            error = ""
+        if not (error or (has_master and not generation.rank)):
+            return Result(errors)
+        stores = {rank: one for rank, one in stores.items() if rank not in errors}
+        missed = ping.ping_all(stores, host, self._sleep)
+        return Result(
+            errors, 0.0, error, tuple(k for k in missed if missed[k] not in STORE_ANSWERS)
+        )
 
     def _address(self) -> interfaces.TrainingAddress:
         address = interfaces.training_address(self._settings, self._record.host)
@@ -199,9 +211,13 @@ class NetworkMonitor:
 
     def _listen(self, host: str) -> int:
         """Return the port, or 0. A node that has just given up still pings the last one."""
+        # It must stand in for rank 0's store, which listens everywhere. Otherwise it can hide.
+        bound_to = host if self._node.server_store else ""
         with contextlib.suppress(OSError):
             if host:
-                self._listener = self._listener or ping.listen()
+                if bound_to != self._bound_to:
+                    self.close()
+                self._listener, self._bound_to = self._listener or ping.listen(bound_to), bound_to
                 ping.drop_pings(self._listener)
                 return int(self._listener.getsockname()[1])
         return 0

@@ -12,6 +12,9 @@ from rdzv_proto import bounds
 REFUSED = "connection refused"
 TOO_LARGE = "it connects, but large packets get lost; compare the MTUs"
 
+STORE_ANSWERS = (REFUSED, TOO_LARGE)
+"""These errors show a way to a store's address. A world's start sends it only small packets."""
+
 PEERS_MAX = 24
 """A ring of 4,096 nodes gives each this many peers. In a small job, each can ping all others."""
 
@@ -33,6 +36,11 @@ class PingTarget(NamedTuple):
     """These or earlier workers of the node have, so its settings are right."""
     is_returning: bool = False
     """It was cut off, and started these workers because its pings got through again."""
+    store_host: str = ""
+    """What MASTER_ADDR would be if it had rank 0."""
+
+    def at_store(self) -> "PingTarget":
+        return self._replace(host=self.store_host, port=self.port if self.store_host else 0)
 
 
 class Result(NamedTuple):
@@ -44,6 +52,8 @@ class Result(NamedTuple):
     """How long the job had waited for the nodes that are cut off when this test began."""
     master_error: str = ""
     """Why it did not reach MASTER_ADDR. That may be on another network."""
+    missed_stores: tuple[int, ...] = ()
+    """The peers that it missed at their `store_host`. Only rank 0 and those who miss that try."""
 
 
 bounds.decoder(PingTarget)
@@ -149,9 +159,13 @@ def _groups(targets: list[PingTarget], results: list[Result]) -> list[list[int]]
 
     def are_linked(one: int, other: int) -> bool:
         # No world starts unless all its nodes reach one store. Rank 0 has that now.
-        if bool(results[one].master_error) != bool(results[other].master_error):
+        first, second = results[one], results[other]
+        if bool(first.master_error) != bool(second.master_error):
             return False
-        return other not in results[one].errors and one not in results[other].errors
+        # Those who miss it can go on without it only if one of their own can take its place.
+        if first.master_error and (other in first.missed_stores or one in second.missed_stores):
+            return False
+        return other not in first.errors and one not in second.errors
 
     ring, seen = Ring(targets), set[int]()
     groups = [[rank] for rank, one in enumerate(targets) if one.fault]

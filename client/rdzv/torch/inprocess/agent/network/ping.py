@@ -3,15 +3,15 @@
 import contextlib
 import errno
 import fcntl
+import functools
 import socket
 import termios
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from rdzv.engine import transport
 from rdzv.engine.background import LazyThread
-from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.agent.network.partition import REFUSED, TOO_LARGE, PingTarget
 from rdzv.torch.port import bind_free_port
 
@@ -38,10 +38,14 @@ def _address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
     return family, address
 
 
-def listen() -> socket.socket:
-    """Open a free port on all interfaces, as rank 0's store does. Nothing is ever read from it."""
-    listener = bind_free_port()
-    listener.listen(BACKLOG)
+def listen(host: str = "") -> socket.socket:
+    """Open a free port at that address, or else at all. Nothing is ever read from it."""
+    if host:
+        family, address = _address(host, 0)
+        listener = socket.create_server(address, family=family, backlog=BACKLOG)
+    else:
+        listener = bind_free_port()
+        listener.listen(BACKLOG)
     listener.setblocking(False)
     return listener
 
@@ -56,54 +60,64 @@ def drop_pings(listener: socket.socket) -> None:
 def ping_all(
     peers: Mapping[int, PingTarget], own_host: str, sleep: Callable[[float], None]
 ) -> dict[int, str]:
-    """Return the errors. A link-local address needs the name of this node's interface."""
-    named = {rank: one for rank, one in peers.items() if one.port and not _is_address(one.host)}
-    errors = {rank: _ping_name(one, own_host, sleep) for rank, one in named.items()}
+    """Return the errors. A link-local address needs the name of this node's interface.
+
+    The addresses of a name are tried in turn, as the workers would.
+    """
     _, percent, interface = own_host.partition("%")
 
     def scoped(host: str) -> str:
-        return host + percent + interface if host.startswith("fe80:") else host
+        return host + percent + interface if host.startswith("fe80:") and "%" not in host else host
 
+    found = _look_up({one.host for one in peers.values() if one.port}, sleep)
+    errors = {rank: found[one.host].error for rank, one in peers.items() if one.port}
+    untried = {rank: [*found[peers[rank].host].hosts] for rank in errors}
+    while turn := {rank: hosts.pop(0) for rank, hosts in untried.items() if hosts}:
+        ports = {rank: (scoped(host), peers[rank].port) for rank, host in turn.items()}
+        for rank, error in _ping_at_once(ports, sleep).items():
+            if not error:
+                del errors[rank], untried[rank]
+            elif errors[rank] != REFUSED:  # That says more than an address without a route.
+                errors[rank] = error
+    return errors
+
+
+def _ping_at_once(
+    ports: Mapping[int, tuple[str, int]], sleep: Callable[[float], None]
+) -> dict[int, str]:
     with contextlib.ExitStack() as stack:
         pings = {
-            rank: stack.enter_context(contextlib.closing(TcpPing(scoped(one.host), one.port)))
-            for rank, one in peers.items()
-            if one.port and rank not in named
+            rank: stack.enter_context(contextlib.closing(TcpPing(*port)))
+            for rank, port in ports.items()
         }
         deadline = time.monotonic() + PING_S
         while sum(not one.is_over() for one in pings.values()) and time.monotonic() < deadline:
             sleep(LOOK_S)
-    errors |= {rank: one.error for rank, one in pings.items()}
-    return {rank: error for rank, error in errors.items() if error}
+    return {rank: one.error for rank, one in pings.items()}
 
 
-def _ping_name(peer: PingTarget, own_host: str, sleep: Callable[[float], None]) -> str:
-    """Try its addresses in turn, as the workers do. A refusal says more than a missing route."""
-    hosts, error = _look_up(peer.host, sleep)
-    for host in hosts:
-        if not (errors := ping_all({0: peer._replace(host=host)}, own_host, sleep)):
-            return ""
-        error = error if error == REFUSED else errors[0]
-    return error
+class _Lookup(NamedTuple):
+    hosts: list[str]
+    error: str = ""
 
 
-def _look_up(name: str, sleep: Callable[[float], None]) -> tuple[list[str], str]:
-    """Return the addresses, or an error. The caller must serve its workers meanwhile."""
-    answer: Latch[tuple[list[str], str]] = Latch()
+def _look_up(names: set[str], sleep: Callable[[float], None]) -> dict[str, _Lookup]:
+    """Each name gets a thread, because the caller must serve its workers meanwhile."""
+    found = {name: _Lookup([name]) for name in names if _is_address(name)}
 
-    def ask() -> None:
+    def ask(name: str) -> None:
         try:
             rows = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)
-            answer.set(([str(row[4][0]) for row in rows], ""))
+            found[name] = _Lookup([str(row[4][0]) for row in rows])
         except (OSError, UnicodeError) as error:
-            answer.set(([], f"name lookup failed: {error}"))
+            found[name] = _Lookup([], f"name lookup failed: {error}")
 
-    thread, deadline = LazyThread("rdzv-lookup", ask), time.monotonic() + LOOKUP_S
-    thread.start()
-    while not answer.is_set() and time.monotonic() < deadline:
+    deadline = time.monotonic() + LOOKUP_S
+    for name in names.difference(found):
+        LazyThread("rdzv-lookup", functools.partial(ask, name)).start()
+    while len(found) < len(names) and time.monotonic() < deadline:
         sleep(LOOK_S)
-    thread.join(LOOK_S)
-    return answer.value or ([], "name lookup timed out")
+    return {name: found.get(name, _Lookup([], "name lookup timed out")) for name in names}
 
 
 def _is_address(host: str) -> bool:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from rdzv.torch.inprocess.agent.network.outage import Extent, Outage
 from rdzv.torch.inprocess.agent.network.partition import (
     REFUSED,
+    STORE_ANSWERS,
     TOO_LARGE,
     Needs,
     Partition,
@@ -61,9 +62,20 @@ class Findings(NamedTuple):
             return self
         results = [
             Result({rank: why for rank, why in errors.items() if why == TOO_LARGE}, waited_s)
-            for errors, waited_s, _ in self.results
+            for errors, waited_s, *_ in self.results
         ]
         return self._replace(results=results)
+
+
+class Watch(NamedTuple):
+    """What a node that is left out pings, to see the fault end."""
+
+    peers: list[PingTarget]
+    """Some of the nodes that have gone on without it."""
+    sees_fault: bool = True
+    """Its own link or pings have failed. It cannot see a firewall that only lets nothing in."""
+    answers: tuple[str, ...] = (REFUSED,)
+    """These errors count as a success. The others close their ports with their workers."""
 
 
 class Ruling(NamedTuple):
@@ -91,15 +103,17 @@ class Ruling(NamedTuple):
         may_end = partition.is_awaited or any(targets[one].has_state for one in partition.kept)
         return bool(targets[rank].fault) or (rank in partition.cut_off and may_end)
 
-    def to_watch(self, rank: int) -> tuple[list[PingTarget], bool]:
-        """Return what a node that is left out pings to see the fault end, and whether it can."""
+    def to_watch(self, rank: int) -> Watch:
         (targets, results, master), kept = self.findings, self.partition.kept
         unreached = {one for one, why in results[rank].errors.items() if why != REFUSED}
         sees_fault = bool(targets[rank].fault or unreached)
         if not sees_fault and results[rank].master_error not in ("", REFUSED):
-            return [targets[0]._replace(host=master)], True
+            return Watch([targets[0]._replace(host=master)], answers=STORE_ANSWERS)
+        stores = [targets[one].at_store() for one in kept if one in results[rank].missed_stores]
+        if not sees_fault and stores and results[kept[0]].master_error:
+            return Watch(stores[:WATCHED_MAX], answers=STORE_ANSWERS)
         watched = [one for one in kept if one in unreached] or kept
-        return [targets[one] for one in watched[:WATCHED_MAX]], sees_fault
+        return Watch([targets[one] for one in watched[:WATCHED_MAX]], sees_fault)
 
     def yields_to_spares(self, rank: int) -> bool:
         """Return True if `remedy` needs to know the spares."""

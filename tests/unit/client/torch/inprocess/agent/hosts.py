@@ -18,7 +18,7 @@ class Host:
         self, cluster: Cluster, name: str, timeout_s: float = TIMEOUT_S, workers: int = 1,
         min_nodes: int = 1,
     ) -> None:  # fmt: skip
-        sizes = {"min_nodes": min_nodes, "max_nodes": 2}
+        sizes = {"min_nodes": min_nodes, "max_nodes": max(2, min_nodes)}
         client = cluster.client(cluster.servers[0], "job", node_id=name, **sizes)
         client.connect()
         self.node = Node(client, "")

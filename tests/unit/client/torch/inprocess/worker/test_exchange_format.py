@@ -107,8 +107,9 @@ FORMATS[11] = FORMATS[10] | {
 }
 FORMATS[12] = FORMATS[11] | {
     "fields of the agents": [
-        *FORMATS[11]["fields of the agents"][:2],
-        "errors waited_s master_error",
+        "role workers survivor broke trained busy late new",
+        "name has_state host port fault has_connected domain has_trained is_returning store_host",
+        "errors waited_s master_error missed_stores",
     ],
 }
 

@@ -2,7 +2,9 @@
 
 import dataclasses
 import socket
+import time
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -164,6 +166,41 @@ def test_a_node_that_has_missed_master_addr_returns_when_it_reaches_that(
         fail_and_never_connect(hosts)
         broken.gets(Do.RELEASE)
     broken.supervisor.network.await_return(lambda: pytest.fail("it waits"))
+
+
+def test_a_switch_that_has_every_master_addr_singles_out_no_rank_0(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.server()
+    hosts = [Host(cluster, name, min_nodes=3) for name in "abc"]
+    for host in hosts:
+        host.enters()
+        plug(host, TrainingAddress("127.0.0.2"))
+    until(lambda: all(one.node.network.has_trained for one in hosts), TIMEOUT_S, "they train")
+
+    def ping_all(peers: dict[int, PingTarget], *_: object) -> dict[int, str]:
+        return {rank: "timed out" for rank, one in peers.items() if one.host != "127.0.0.2"}
+
+    monkeypatch.setattr(ping, "ping_all", ping_all)
+    fail_and_never_connect(hosts)
+    until(lambda: "separates" in caplog.text, TIMEOUT_S, "the test has a result")
+    assert "separates b, c from a, and either side may be at fault" in caplog.text
+
+
+def test_a_store_needs_no_large_packets(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    hosts = pair(cluster)
+    monkeypatch.setattr(ping, "ping_all", lambda peers, *_: {k: TOO_LARGE for k in peers if k < 0})
+    fail_and_never_connect(hosts)
+    assert [host.enters().retries for host in hosts] == [2, 2]
+
+
+def test_without_a_store_on_rank_0_the_port_is_open_only_on_the_training_network() -> None:
+    node = Mock(server_store=True, client=Mock(options=Mock(join_timeout_s=1)))
+    with closing(monitor.NetworkMonitor(node, Mock(), Mock(), Mock(), Mock())) as own:
+        for host, other in (("127.0.0.2", "127.0.0.3"), ("127.0.0.3", "127.0.0.2")):
+            port = own._listen(host)
+            peers = {0: PingTarget("n", True, host, port), 1: PingTarget("n", True, other, port)}
+            assert ping.ping_all(peers, "", time.sleep) == {1: REFUSED}
 
 
 def test_a_master_addr_that_is_a_name_is_tried_too() -> None:
@@ -402,7 +439,7 @@ def test_a_node_that_is_cut_off_again_returns_when_its_link_holds_or_the_job_nee
 )
 def test_a_job_that_only_regroups_does_not_need_the_node(others: str, is_needed: bool) -> None:
     members = [Mock(state=state, drained=False, domain="") for state in others.split()]
-    alone = isolation.Isolation([], True, Needs(min_nodes=2), lambda: WORKING)
+    alone = isolation.Isolation(ruling.Watch([]), Needs(min_nodes=2), lambda: WORKING)
     assert alone._is_needed(Mock(members=members)) is is_needed
 
 
@@ -420,7 +457,7 @@ def test_the_others_keep_the_port_open_that_the_node_knows(
     broken, healthy = cut_off(cluster, monkeypatch)
     healthy.enters()
     assert broken.supervisor.network._isolation is not None
-    (known,) = broken.supervisor.network._isolation.unreached
+    (known,) = broken.supervisor.network._isolation.watch.peers
     socket.create_connection((known.host, known.port), TIMEOUT_S).close()
 
 

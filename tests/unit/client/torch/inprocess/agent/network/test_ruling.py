@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from rdzv.torch.inprocess.agent.network.partition import Needs, PingTarget, Result, Ring
-from rdzv.torch.inprocess.agent.network.ruling import Findings, Judge, Remedy
+from rdzv.torch.inprocess.agent.network.ruling import Findings, Judge, Remedy, Watch
 from rdzv.torch.inprocess.patience import CHECK_S, CUT_OFF_S, RETRIES_MAX
 
 pytestmark = pytest.mark.torch
@@ -154,4 +154,28 @@ def test_a_node_that_misses_only_some_others_waits_for_those() -> None:
     findings.results[3].errors[1] = "timed out"
     ruling = Judge(Needs(), JOIN_TIMEOUT_S).decide(0, findings)
     assert ruling is not None
-    assert ruling.to_watch(3) == ([findings.targets[1]], True)
+    assert ruling.to_watch(3) == Watch([findings.targets[1]])
+
+
+@given(st.integers(3, 40), st.data())
+def test_on_the_network_of_master_addr_the_broken_give_way_and_can_see_it_return(
+    size: int, data: st.DataObject
+) -> None:
+    few = st.sets(st.integers(0, size - 1), min_size=1, max_size=min(3, (size - 1) // 2))
+    broken = data.draw(few | st.just({*range(size)}))
+    targets = [PingTarget("n", True, port=1, store_host=f"s{rank}") for rank in range(size)]
+    results = []
+    for rank in range(size):
+        error = "timed out" if rank and {0, rank} & broken else ""
+        tried = Ring(targets).peers_of(rank) if error or not rank else []
+        missed = tuple(one for one in tried if one and {rank, one} & broken)
+        results.append(Result({}, 0, error, missed))
+    ruling = Judge(Needs(), JOIN_TIMEOUT_S).decide(0, Findings(targets, results, "s0"))
+    assert ruling is not None
+    if len(broken) == size:
+        assert ruling.patience_s == JOIN_TIMEOUT_S
+    else:
+        assert ruling.partition.cut_off == sorted(broken)
+    for watched, sees_fault, _ in map(ruling.to_watch, ruling.partition.cut_off):
+        assert sees_fault
+        assert all(one.host.startswith("s") for one in watched)
