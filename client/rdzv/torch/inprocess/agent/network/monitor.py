@@ -31,7 +31,8 @@ from rdzv.torch.inprocess.agent.shapes import payloads
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.patience import CHECK_S
 from rdzv.torch.node import Node
-from rdzv_proto.messages import MemberPage, Members, Released
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import Error, MemberPage, Members, Released
 
 T = TypeVar("T", PingTarget, Result)
 
@@ -40,6 +41,9 @@ Wait = Callable[[Callable[[], object], float], object]
 
 REPORT_S = 60.0
 """A long wait makes a new generation this often, so that a restarted server learns of it too."""
+
+MEETING_S = 2 * (ping.LOOKUP_S + 3 * ping.PING_S)
+"""A node may ping twice before it meets the others, and each time a name with three addresses."""
 
 MASTER = -1
 """It stands for MASTER_ADDR among the ranks that a node pings."""
@@ -104,6 +108,7 @@ class NetworkMonitor:
         Return a reason to join again, or nothing if the workers should try this world. `failures`
         counts the worlds in a row that have failed.
         """
+        generation.lifetime.ended.then(self._pool.wake)
         self._judge.begin(failures)
         self._is_testing = True
         try:
@@ -225,11 +230,13 @@ class NetworkMonitor:
     def _gather(self, generation: Generation, name: Meeting, own: T) -> list[T] | None:
         if self._must_stop(generation):
             return None
-        meeting = self._server.meet(generation, name, own)
+        meeting = self._server.meet(generation, name, own, MEETING_S)
         self._wait(lambda: meeting.is_set() or self._must_stop(generation), math.inf)
         if isinstance(meeting.value, Released):
             with contextlib.suppress(msgspec.ValidationError):  # A node has another format.
                 return payloads(meeting.value, type(own))
+        elif isinstance(meeting.value, Error) and meeting.value.code == ErrorCode.STALE_GENERATION:
+            self._wait(lambda: generation.ended, MEETING_S)  # That news follows this reply.
         return None
 
     def _must_stop(self, generation: Generation) -> bool:

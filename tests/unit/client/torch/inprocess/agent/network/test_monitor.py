@@ -3,7 +3,7 @@
 import dataclasses
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -29,7 +29,8 @@ from rdzv.torch.inprocess.agent.shapes import NodeShape
 from rdzv.torch.inprocess.channel import Did, Do
 from rdzv.torch.inprocess.patience import RETRIES_MAX
 from rdzv.torch.port import bind_free_port
-from rdzv_proto.messages import Interface
+from rdzv_proto.errors import ErrorCode
+from rdzv_proto.messages import Error, Interface
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
 from tests.unit.client.torch.inprocess.agent.hosts import Host, pair
@@ -363,7 +364,7 @@ def test_the_next_workers_of_a_node_know_that_it_has_trained(cluster: Cluster) -
     later = monitor.NetworkMonitor(host.node, host.pool, server, lambda *_: None, lambda: False)
     cluster.callback(later.close)
     later.check(Mock(ended=None), 2, has_state=False)
-    (_, _, target), _ = server.meet.call_args
+    (_, _, target, _), _ = server.meet.call_args
     assert (target.has_state, target.has_trained) == (False, True)
 
 
@@ -382,6 +383,22 @@ def test_a_node_may_leave_while_the_job_waits_for_the_network(cluster: Cluster) 
     b.supervisor.leave("it got SIGTERM")
     b.gets(Do.RELEASE)
     assert a.enters().environment["WORLD_SIZE"] == "1"
+
+
+def test_a_waiting_node_tries_no_world_whose_end_it_first_learns_from_a_barrier() -> None:
+    node = Mock(server_store=False, client=Mock(options=Mock(join_timeout_s=1)))
+    generation, server = Mock(ended=None), Mock()
+    server.meet().value = Error(code=ErrorCode.STALE_GENERATION, message="b has left")
+
+    def wait(condition: Callable[[], object], _timeout_s: float) -> None:
+        if not condition():
+            generation.ended = Mock()
+
+    own = monitor.NetworkMonitor(node, Mock(), server, wait, lambda: False)
+    vars(own)["_address"] = lambda: DEAD
+    node.network.returns = 0
+    own._judge.outage.note(0, Mock(), 1)
+    assert own.check(generation, 2, has_state=True)
 
 
 def test_a_node_that_does_not_know_its_address_is_not_blamed(cluster: Cluster) -> None:
