@@ -143,6 +143,8 @@ def _failing_worlds(tables: Tables, run: Run, live: Generation) -> Reason | None
         return None
     if live.starting and all(one.workers_up_ms is None for one in changes):
         return Reason.WORLDS_FAIL
+    if changes[1].workers_up_ms is None and not live.starting:  # This one has got further.
+        return None
     # The server sees no steps. A world that hangs as the last one did ends after about as long.
     lasted_ms, age_ms = changes[0].at_ms - changes[1].at_ms, tables.wall_ms - changes[0].at_ms
     return Reason.COLLECTIVES_FAIL if age_ms < 2 * lasted_ms <= 2 * HANG_MS_MAX else None

@@ -152,6 +152,16 @@ def test_an_elastic_run_whose_worlds_never_come_up_is_not_running(lab: Lab) -> N
     assert [*codes, found(lab).code] == ["Running", "WorldsFail", "WorldsFail", "Running"]
 
 
+def test_a_long_wait_for_the_network_is_no_sign_that_the_next_world_hangs(lab: Lab) -> None:
+    (node,) = lab.world("a")
+    node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+    for _ in range(2):
+        lab.stall(60)
+        node.join(workers="ready")
+    node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+    assert found(lab).code == "Running"
+
+
 @pytest.mark.parametrize(
     ("lasted_s", "age_s", "reason"),
     [
