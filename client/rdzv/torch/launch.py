@@ -139,6 +139,8 @@ def identify(
     if chosen:
         run_id = _choose_run_id(job, alone=max_nodes == 1)
     folder, text = _folder(), text_of(command.script)
+    if missing := command.is_file and not os.path.exists(command.script):
+        log.warning("rdzv[%s] the script %r does not exist on this node", run_id, command.script)
     return run_id, Launch(
         user=_name(user_name()),
         script=_name(command.script),
@@ -151,7 +153,7 @@ def identify(
         opaque=command.opaque or not folder,
         calls_elastic=bool(_CALLS_ELASTIC.search(text)),
         unread=not text,
-        missing=command.is_file and not os.path.exists(command.script),
+        missing=missing,
     )
 
 

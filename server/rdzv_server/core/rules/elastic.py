@@ -77,7 +77,10 @@ def _forget_without_witness(tables: Tables, run: Run) -> None:
 
 
 def _learn(tables: Tables, run: Run, found: Iterable[msg.Launch]) -> None:
-    new = [launch for launch in found if not _is_elastic(run, launch)]
+    def adds_nothing(launch: msg.Launch, known: msg.Launch) -> bool:
+        return _runs_alike(launch, known) and _runs_alike(known, launch)
+
+    new = [one for one in found if not any(adds_nothing(one, k) for k in run.elastic_launches)]
     known = (*run.elastic_launches, *new)[: launches.LAUNCHES_KEPT_MAX]
     if len(known) > len(run.elastic_launches):
         run.elastic_launches = known
@@ -101,12 +104,12 @@ def _is_elastic(run: Run, launch: msg.Launch) -> bool:
     return any(_runs_alike(launch, known) for known in run.elastic_launches)
 
 
-def _runs_alike(one: msg.Launch, other: msg.Launch) -> bool:
+def _runs_alike(new: msg.Launch, known: msg.Launch) -> bool:
     """A replacement that is not known costs the job its state. So its script may be edited, lie in
     another folder, or run under another user. If its text calls `elastic()`, it may also have other
     arguments, such as `--resume`.
     """
-    has_name = one.script.rpartition("/")[2] == other.script.rpartition("/")[2]
-    calls_alike = one.calls_elastic == other.calls_elastic or one.unread or other.unread
-    both_call = one.calls_elastic and other.calls_elastic
-    return has_name and (both_call or (calls_alike and one.arguments == other.arguments))
+    has_name = new.script.rpartition("/")[2] == known.script.rpartition("/")[2]
+    lost_its_call = known.calls_elastic and not new.unread
+    is_same = new.arguments == known.arguments and not lost_its_call
+    return has_name and (new.calls_elastic or is_same)

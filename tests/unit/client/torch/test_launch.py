@@ -120,6 +120,9 @@ def test_functions_and_containers_cannot_be_compared() -> None:
 @pytest.mark.parametrize(
     ("words", "is_missing"), [([__file__], False), (["trian.py"], True), (["-m", "trainer"], False)]
 )
-def test_only_a_file_can_be_missing(words: list[str], is_missing: bool) -> None:
+def test_only_a_file_can_be_missing(
+    words: list[str], is_missing: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     command = of_entrypoint(sys.executable, words)
     assert identify("job", 2, command, {}, spare=False)[1].missing is is_missing
+    assert ("does not exist on this node" in caplog.text) is is_missing

@@ -60,7 +60,7 @@ def test_s37_a_command_is_elastic_only_while_a_node_that_showed_it_remains(
     [
         (msg.Launch(script="/copy/train.py"), True),
         (msg.Launch(script="train.py", user="service"), True),
-        (msg.Launch(script="train.py", calls_elastic=True), False),
+        (msg.Launch(script="train.py", calls_elastic=True), True),
         (msg.Launch(script="/copy/pretrain.py"), False),
         (msg.Launch(script="train.py", arguments=b"other"), False),
     ],
