@@ -322,6 +322,7 @@ def remove(tables: Tables, session: Session) -> None:
     if run is not None:
         run.disconnects.remove(session.id)
         saves.end(tables, run, session)
+        _forget_address(run, session)
     if session.role is Role.NODE:
         key = (session.run_id, session.node_id)
         if tables.nodes.get(key) is session:
@@ -337,6 +338,13 @@ def remove(tables: Tables, session: Session) -> None:
             f"node {session.node_id!r} was silent for its lease of "
             f"{words.seconds(session.lease_s)}",
         )
+
+
+def _forget_address(run: Run, session: Session) -> None:
+    """The workers' store must no longer trust it. Another tenant's pod may get it next."""
+    generation = run.generation
+    if generation and generation.store and session.id in generation.rank_of:
+        generation.store.hosts = None
 
 
 def _open(tables: Tables, role: Role, hello: HelloNode | HelloWorker) -> Session:
@@ -396,9 +404,8 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
         run.disconnects.remove(session.id)
         if session.member is not None and session.member.join is not None:
             run.progress_sent = None
-        generation = run.generation
-        if moved and generation and generation.store and session.id in generation.rank_of:
-            generation.store.hosts = None
+        if moved:
+            _forget_address(run, session)
     if was_suspect_since is not None and run is not None and session.member is not None:
         _presence_changed(tables, run, session.member)
         tables.report(

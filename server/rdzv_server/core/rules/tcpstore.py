@@ -343,7 +343,7 @@ def _hold(client: StoreClient, held_bytes: int) -> None:
 def _is_node_address(tables: Tables, store: Store, host: str) -> bool:
     """True if a node of the store's generation has this address.
 
-    The addresses are cached until a node moves, because anybody can connect at any rate.
+    The addresses are cached until a node moves or goes, because anybody can connect at any rate.
     """
     if store.hosts is None:
         run = tables.runs.get(store.run_id)

@@ -226,6 +226,18 @@ def test_without_a_token_the_workers_store_is_open_to_all(lab: Lab) -> None:
     assert not lab.store(node.assignment.store_port, "10.0.0.66").closed
 
 
+def test_t2_the_store_forgets_the_address_of_a_node_that_has_finished_and_gone() -> None:
+    lab, rules = Lab(Settings(guarded=True)), policy(2, worker_store="server")
+    stays = lab.node("x", rules=rules, peer="10.0.0.7", lease_s=600).join()
+    goes = lab.node("y", rules=rules, peer="10.0.0.8").join()
+    assert not lab.store(stays.assignment.store_port, "10.0.0.8").closed
+    goes.finish()
+    goes.lose()
+    lab.advance(20)
+    assert lab.store(stays.assignment.store_port, "10.0.0.8", hello=False).closed
+    assert not lab.store(stays.assignment.store_port, "10.0.0.7").closed
+
+
 def test_t2_the_store_admits_the_new_address_of_a_resumed_node() -> None:
     lab = Lab(Settings(guarded=True))
     (node,) = lab.world("x", rules=policy(1, worker_store="server"))
