@@ -282,10 +282,12 @@ def set_read_only(tables: Tables, reason: str) -> None:
 
 def hurry_absent(tables: Tables, run: Run) -> None:
     """Shorten the wait for the disconnected sessions of a closed run. Each holds a place."""
-    for session in (one for one in tables.sessions.values() if one.run_id == run.id):
+    sessions = [one for one in tables.sessions.values() if one.run_id == run.id]
+    for session in sessions:  # These come first, because many such losses extend all waits.
         if (connection := session.connection) is not None and connection.is_cut:
             connection_lost(tables, connection, "it did not read")
             tables.close(connection)
+    for session in sessions:
         if not session.suspect:
             continue
         if session.member or leases.expires_at(tables, session) > tables.t + CLOSED_S:

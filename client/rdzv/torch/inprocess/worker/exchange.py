@@ -39,6 +39,11 @@ what they carry. Nodes that disagree on those abort or await each other. Only th
 which compares this, and the barrier before it never change.
 """
 
+UNEVEN_LOAD = (
+    "rank {} has passed `load` to elastic(), and rank {} has not, so the job cannot load a "
+    "checkpoint. Pass it on all nodes, and let it do nothing while there is no checkpoint"
+)
+
 
 class StateLostError(Exception):
     """No rank can provide the state."""
@@ -55,6 +60,8 @@ class Offer(NamedTuple):
     checksum: int = 0
     statistics: int = 0
     """The checksum of its batch norms. If only they differ, only they are sent."""
+    loads: int = 0
+    """1 if its script has passed `load`."""
 
 
 class Handover(NamedTuple):
@@ -112,6 +119,12 @@ def check_format(rows: Sequence[Sequence[int]]) -> None:
             f"in format {theirs}. Install the same version of rdzv on all nodes. To upgrade an "
             "elastic job, stop all its nodes and start them again"
         )
+
+
+def uneven_load(offers: Sequence[Offer]) -> str:
+    """A `load` may call collectives, so it runs on all ranks or on none."""
+    loads = [one.loads for one in offers]
+    return UNEVEN_LOAD.format(loads.index(1), loads.index(0)) if len({*loads}) > 1 else ""
 
 
 class _Saved(NamedTuple):
@@ -190,7 +203,7 @@ class TrainingState:
         self._own = self._origin = own_origin()
         self._parts: Parts | None = None
         self._capture: Capture | None = None
-        self._rebuilt = False
+        self._rebuilt = self._loads = self._has_warned = False
         self._as_built = True
         """No step and no other rank's state has come since the script built or loaded its own."""
         self.has_begun = False
@@ -221,7 +234,7 @@ class TrainingState:
     def restore(self, parts: Parts, load: Callable[[], object] | None, *, rebuilt: bool) -> str:
         """Fill `parts`, and return where the state came from. `rebuilt` objects are new ones."""
         check_format(self._courier.gather((EXCHANGE_FORMAT, self.version)))
-        self._rebuilt, self.unsendable = rebuilt, ""
+        self._rebuilt, self._loads, self.unsendable = rebuilt, load is not None, ""
         if self.version == OUTDATED and load is not None and not self.has_begun:
             self.version = BUILT  # A spare's objects are as good as new.
         self._capture = self._capture or self._capture_anew(parts)
@@ -229,6 +242,7 @@ class TrainingState:
         newest = max(offer.version for offer in offers)
         handover = choose(offers)
         live = handover is not None and handover.version > BUILT
+        self._check_loads(offers, is_needed=not live)
         if not live and has_all_stages(offers) and dist.get_rank() == 0:
             log.warning(
                 "rdzv: all stages have survived, but they stopped at different steps and make no "
@@ -249,6 +263,13 @@ class TrainingState:
         holders = [one.needs for one in offers].count(shard := parts.shard)
         self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
         return ("peer" if received else "memory") if live else "checkpoint"
+
+    def _check_loads(self, offers: list[Offer], *, is_needed: bool) -> None:
+        if (problem := uneven_load(offers)) and is_needed:
+            raise ValueError(problem)
+        if problem and not self._has_warned and dist.get_rank() == 0:
+            self._has_warned = True
+            log.warning("rdzv: %s", problem)
 
     def _capture_anew(self, parts: Parts) -> Capture:
         try:
@@ -290,6 +311,7 @@ class TrainingState:
         values = self._capture.compared(), [Packed(b"", self._capture.statistics)]
         checksums = map(self._courier.checksum, values) if compares else ()
         mine = Offer(self.version, has, parts.shard, int(parts.split_by_hand), *checksums)
+        mine = mine._replace(loads=int(self._loads))
         return without_strays([Offer(*row) for row in self._courier.gather(mine)])
 
     def _hand_over(

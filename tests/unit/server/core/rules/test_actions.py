@@ -74,8 +74,9 @@ def test_closing_a_run_frees_the_places_of_its_absent_nodes(lab: Lab, since: str
 
 
 def test_closing_a_run_frees_the_places_of_nodes_that_were_cut_for_not_reading(lab: Lab) -> None:
-    cut, _ = lab.nodes("cut", "connected", rules=policy(9), lease_s=3_600)
-    lab.handle(Unread(cut.join().wire.conn))
+    *cut, _ = lab.nodes(*"abcdef", "connected", rules=policy(9), lease_s=3_600)
+    for node in cut:
+        lab.handle(Unread(node.join().wire.conn))
     lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
     lab.advance(16)
     assert [one.node_id for one in lab.core.tables.sessions.values()] == ["connected"]

@@ -189,3 +189,20 @@ def test_a_world_that_ends_during_such_a_load_costs_only_a_free_restart(courier:
     courier.gather = gather
     with pytest.raises(exchange.StateLostError):
         own.restore(parts, load, rebuilt=False)
+
+
+@pytest.mark.parametrize("loads", [False, True])
+def test_ranks_that_disagree_about_load_warn_while_they_have_the_state_and_fail_without_it(
+    courier: Mock, loads: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    def gather(row: tuple[int, ...]) -> list[list[int]]:
+        return [[*row], [*(row._replace(loads=not loads) if isinstance(row, Offer) else row)]]
+
+    courier.gather, load = gather, Mock() if loads else None
+    own, parts = exchange.TrainingState(courier), Parts(({"step": 0},))
+    text = f"rank {int(not loads)} has passed `load` to elastic"
+    with pytest.raises(ValueError, match=text):
+        own.restore(parts, load, rebuilt=False)
+    own.version = 1
+    assert [own.restore(parts, load, rebuilt=False) for _ in range(2)] == ["memory"] * 2
+    assert caplog.text.count(text) == 1

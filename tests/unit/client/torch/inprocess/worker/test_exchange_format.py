@@ -106,6 +106,9 @@ FORMATS[11] = FORMATS[10] | {
     ],
 }
 FORMATS[12] = FORMATS[11] | {
+    "calls": FORMATS[11]["calls"].replace("gather 6", "gather 7"),
+    "at the start": FORMATS[11]["at the start"].replace("gather 6", "gather 7"),
+    "fields": ["version has needs by_hand checksum statistics loads", *FORMATS[11]["fields"][1:]],
     "fields of the agents": [
         "role workers survivor broke trained busy late new",
         "name has_state host port fault has_connected domain has_trained is_returning store_host",
