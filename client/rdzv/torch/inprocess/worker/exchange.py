@@ -41,7 +41,7 @@ which compares this, and the barrier before it never change.
 
 UNEVEN_LOAD = (
     "rank {} has passed `load` to elastic(), and rank {} has not, so the job cannot load a "
-    "checkpoint. Pass it on all nodes, and let it do nothing while there is no checkpoint"
+    "checkpoint. All nodes need a `load`. It may do nothing while there is no checkpoint"
 )
 
 
