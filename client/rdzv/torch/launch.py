@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import importlib.util
 import inspect
 import json
 import logging
@@ -49,8 +50,8 @@ class Command(NamedTuple):
     """They may hold secrets, so they never leave this process."""
     opaque: bool = False
     """The script and arguments do not identify the job, so equal commands may be different jobs."""
-    is_file: bool = False
-    """The script is a path. A module or a function may be found elsewhere."""
+    file: str = ""
+    """The file that the workers need, if that is known."""
 
 
 def find_command() -> Command:
@@ -94,7 +95,7 @@ def of_entrypoint(entrypoint: Callable[..., object] | str, args: Sequence[object
         return _of_program(entrypoint, words)._replace(opaque=opaque)
     name = getattr(entrypoint, "__qualname__", type(entrypoint).__name__)
     if name == "run_script_path" and words:  # torchrun --run-path
-        return Command(os.path.abspath(words[0]), words[1:], is_file=True)
+        return _of_file(words[0], words[1:])
     process = of_this_process()
     # A function also depends on its closure and on global variables.
     return Command(f"{process.script}:{name}", [*process.arguments, *words], opaque=True)
@@ -107,12 +108,34 @@ def _of_program(program: str, words: list[str]) -> Command:
             case ["-m", module, *arguments]:
                 top = module.partition(".")[0]
                 local = os.path.isdir(top) or os.path.isfile(f"{top}.py")
-                return Command(os.path.abspath(module) if local else module, arguments)
+                name = os.path.abspath(module) if local else module
+                # Another interpreter has other packages.
+                file = _file_of(module) if program == sys.executable else ""
+                return Command(name, arguments, file=file)
             case [script, *arguments] if not script.startswith("-"):
-                return Command(os.path.abspath(script), arguments, is_file=True)
+                return _of_file(script, arguments)
             case _:
                 pass
-    return Command(os.path.abspath(shutil.which(program) or program), words, is_file=True)
+    return _of_file(shutil.which(program) or program, words)
+
+
+def _of_file(path: str, arguments: Sequence[str]) -> Command:
+    return Command(os.path.abspath(path), arguments, file=os.path.abspath(path))
+
+
+def _file_of(module: str) -> str:
+    """Return the file of a module, or the one that is missing. This imports nothing."""
+    path, top = module.replace(".", os.sep), module.partition(".")[0]
+    ends = (".py", f"{os.sep}__main__.py")
+    files = [
+        os.path.abspath(os.path.join(root, path + e)) for root in ["", *sys.path] for e in ends
+    ]
+    if found := next(filter(os.path.isfile, files), ""):
+        return found
+    with contextlib.suppress(ImportError, ValueError):
+        if importlib.util.find_spec(top) is None:  # It also knows archives and editable installs.
+            return files[0]
+    return ""
 
 
 def of_this_process() -> Command:
@@ -138,9 +161,9 @@ def identify(
         )
     if chosen:
         run_id = _choose_run_id(job, alone=max_nodes == 1)
-    folder, text = _folder(), text_of(command.script)
-    if missing := command.is_file and not os.path.exists(command.script):
-        log.warning("rdzv[%s] the script %r does not exist on this node", run_id, command.script)
+    folder, text = _folder(), text_of(command.file or command.script)
+    if missing := bool(command.file) and not os.path.exists(command.file):
+        log.warning("rdzv[%s] the script %r does not exist on this node", run_id, command.file)
     return run_id, Launch(
         user=_name(user_name()),
         script=_name(command.script),

@@ -82,7 +82,7 @@ def run_script_path() -> None:
 
 
 def test_all_ways_to_start_a_script_are_one_command() -> None:
-    expected = (os.path.abspath("train.py"), ["--lr=1"], False, True)
+    expected = (os.path.abspath("train.py"), ["--lr=1"], False, os.path.abspath("train.py"))
     assert of_entrypoint(sys.executable, ["-u", "train.py", "--lr=1"]) == expected
     assert of_entrypoint("python3", ["./train.py", "--lr=1"]) == expected
     assert of_entrypoint("./train.py", ["--lr=1"]) == expected
@@ -118,11 +118,32 @@ def test_functions_and_containers_cannot_be_compared() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "is_missing"), [([__file__], False), (["trian.py"], True), (["-m", "trainer"], False)]
+    ("words", "seen"),
+    [
+        ("train.py", "elastic"),
+        ("-m train", "elastic"),
+        ("-m pkg.train", "elastic"),
+        ("-m pkg", "elastic"),
+        ("-m json.tool", "ordinary"),
+        ("-m json.unknown", "unread"),
+        ("trian.py", "missing"),
+        ("-m trian", "missing"),
+        ("-m pkg.trian", "missing"),
+        ("-m .", "unread"),
+    ],
 )
-def test_only_a_file_can_be_missing(
-    words: list[str], is_missing: bool, caplog: pytest.LogCaptureFixture
+def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    words: str,
+    seen: str,
 ) -> None:
-    command = of_entrypoint(sys.executable, words)
-    assert identify("job", 2, command, {}, spare=False)[1].missing is is_missing
-    assert ("does not exist on this node" in caplog.text) is is_missing
+    monkeypatch.chdir(tmp_path)
+    Path("pkg").mkdir()
+    for file in ("train.py", "pkg/train.py", "pkg/__main__.py"):
+        Path(file).write_text("for world in elastic(model): pass")
+    launch = of("job", command=of_entrypoint(sys.executable, words.split()))[1]
+    assert launch.calls_elastic == (seen == "elastic")
+    assert launch.unread == (seen in ("unread", "missing"))
+    assert launch.missing == ("does not exist on this node" in caplog.text) == (seen == "missing")

@@ -177,7 +177,7 @@ class NetworkMonitor:
         own = PingTarget(
             options.node_id, has_state, host.partition("%")[0], port, fault, has_connected,
             options.domain, self._record.has_trained, 0 < self._record.returns <= RETURNS_MAX,
-            self._node.store_host,
+            self._node.store_host, self._restart_mends(fault),
         )  # fmt: skip
         if (targets := self._gather(generation, "addresses", own)) is None:
             return None
@@ -209,6 +209,10 @@ class NetworkMonitor:
         address = interfaces.training_address(self._settings, self._record.host)
         fault = address.fault or rdma.fault_of(self._rdma_ports)
         return interfaces.TrainingAddress(fault=fault) if fault else address
+
+    def _restart_mends(self, fault: str) -> bool:
+        ports = self._rdma_ports
+        return bool(fault) and fault == rdma.fault_of(ports) and any(map(rdma.is_active, ports))
 
     @property
     def _settings(self) -> dict[str, str]:

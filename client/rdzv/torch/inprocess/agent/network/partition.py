@@ -38,6 +38,8 @@ class PingTarget(NamedTuple):
     """It was cut off, and started these workers because its pings got through again."""
     store_host: str = ""
     """What MASTER_ADDR would be if it had rank 0."""
+    needs_restart: bool = False
+    """New workers would get around its fault. These would keep all other nodes out for good."""
 
     def at_store(self) -> "PingTarget":
         return self._replace(host=self.store_host, port=self.port if self.store_host else 0)
@@ -122,7 +124,8 @@ def find_partition(
     def worth(group: list[int]) -> tuple[bool, int, bool]:
         has_state = any(targets[rank].has_state for rank in group)
         has_link = not targets[group[0]].fault  # Without one, no other node could ever join it.
-        return has_state and (has_link or is_enough(group)), len(group), has_link
+        may_stay_alone = is_enough(group) and not targets[group[0]].needs_restart
+        return has_state and (has_link or may_stay_alone), len(group), has_link
 
     linked = _groups(targets, results)
     gaps = _gaps(linked, results)
@@ -146,6 +149,7 @@ def find_partition(
     if holders or any(one.has_trained for one in targets):
         # Newcomers fail before the holders do. Without a holder, all nodes would fail together.
         is_awaited = not holders or not holders.isdisjoint(cut_off)
+        is_awaited |= targets[kept[0]].needs_restart
         is_needed = is_widespread or not is_enough(kept)
     else:  # Unless a few nodes stand out, the job's settings are wrong.
         stand_out = len(cut_off) < len(kept) or all(targets[one].fault for one in cut_off)

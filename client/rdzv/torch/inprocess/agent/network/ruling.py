@@ -142,7 +142,8 @@ class Ruling(NamedTuple):
         if self.yields_to_spares(rank):
             kept = [self.findings.targets[one].domain for one in self.partition.kept]
             return self.needs.are_met_by([*kept, *spare_domains])
-        return rank in self.partition.cut_off and self._spent_s >= self.patience_s
+        must_go = rank in self.partition.cut_off or self.findings.targets[rank].needs_restart
+        return must_go and self._spent_s >= self.patience_s
 
 
 def _has_relapsed(newcomer: PingTarget) -> bool:

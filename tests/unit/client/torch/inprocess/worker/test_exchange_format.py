@@ -111,7 +111,7 @@ FORMATS[12] = FORMATS[11] | {
     "fields": ["version has needs by_hand checksum statistics loads", *FORMATS[11]["fields"][1:]],
     "fields of the agents": [
         "role workers survivor broke trained busy late new",
-        "name has_state host port fault has_connected domain has_trained is_returning store_host",
+        FORMATS[11]["fields of the agents"][1] + " store_host needs_restart",
         "errors waited_s master_error missed_stores",
     ],
 }

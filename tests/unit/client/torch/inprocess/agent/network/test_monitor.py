@@ -235,6 +235,7 @@ def test_a_node_whose_rdma_port_is_down_gives_up_alone_and_returns_if_it_has_ano
     broken.gets(Do.RELEASE)
     assert healthy.enters().environment["WORLD_SIZE"] == "1"
     assert "on b, the RDMA port mlx5_0:1 is down" in cluster.servers[0].log
+    assert broken.supervisor.network._restart_mends("the RDMA port mlx5_0:1 is down") == (ports > 1)
     waits = Mock(return_value=True)
     broken.supervisor.network.await_return(waits)
     assert waits.called == (ports == 1)

@@ -179,3 +179,20 @@ def test_on_the_network_of_master_addr_the_broken_give_way_and_can_see_it_return
     for watched, sees_fault, _ in map(ruling.to_watch, ruling.partition.cut_off):
         assert sees_fault
         assert all(one.host.startswith("s") for one in watched)
+
+
+@given(st.integers(2, 6), st.data())
+def test_no_workers_stay_with_a_dead_rdma_port_that_new_ones_would_avoid(
+    size: int, data: st.DataObject
+) -> None:
+    ranks = st.sets(st.integers(0, size - 1), min_size=1)
+    broken, holders = data.draw(ranks), data.draw(ranks)
+    findings = Course(size, 1, [(1, broken)]).findings_at(0, JOIN_TIMEOUT_S)
+    for rank, one in enumerate(findings.targets):
+        findings.targets[rank] = one._replace(
+            has_state=rank in holders, needs_restart=rank in broken
+        )
+    judge = Judge(Needs(), JOIN_TIMEOUT_S)
+    _, ruling = (judge.decide(now, findings) for now in (0, JOIN_TIMEOUT_S))
+    assert ruling is not None
+    assert {rank for rank in range(size) if ruling.remedy(rank) is Remedy.RESTART} == broken
