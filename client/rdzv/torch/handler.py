@@ -49,8 +49,8 @@ from rdzv.torch.inprocess.agent.joins import BackgroundJoin
 from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.agent.supervisor import Supervisor
 from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, shutdown_timeout_s
-from rdzv.torch.node import LEAVE_S, LOOPBACK, Node
-from rdzv.torch.port import ReservedPort
+from rdzv.torch.node import LEAVE_S, Node
+from rdzv.torch.port import LOOPBACK, ReservedPort
 from rdzv.torch.workers import Workers, find
 from rdzv_proto.messages import Done, Finished
 

@@ -30,7 +30,7 @@ from rdzv.operations import CONNECT_S, OPERATION_S, LeaveKind, kv_set, printable
 from rdzv.torch import store_sockets
 from rdzv.torch.allocation import find_allocation
 from rdzv.torch.launch import find_command, identify
-from rdzv.torch.port import ReservedPort
+from rdzv.torch.port import LOOPBACK, ReservedPort
 from rdzv.torch.probe import Probe
 from rdzv.torch.url import InitUrl
 from rdzv.torch.workers import Workers
@@ -40,10 +40,6 @@ log = logging.getLogger("rdzv")
 
 LEAVE_S = 2.0
 """The timeout for leaving in a hurry. Schedulers kill a process that takes too long to exit."""
-
-LOOPBACK = "127.0.0.1"
-"""Rank 0 connects to its own store here, whatever address the others use."""
-
 
 STORE_SERVED = "rdzv/store_served"
 """Rank 0 sets this key once its store listens. A TCPStore client cannot be interrupted while it

@@ -10,6 +10,9 @@ torch's own backends, where the agent listens on the port.
 
 import socket
 
+LOOPBACK = "127.0.0.1"
+"""Rank 0 connects to its own store here, whatever address the others use."""
+
 
 class ReservedPort:
     """Holds a free port of this machine until it is released."""

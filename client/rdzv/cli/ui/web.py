@@ -128,9 +128,11 @@ async def serve(target: Target, host: str, port: int, password: str, *, in_link:
         loop.add_signal_handler(number, stop.set)
     for name in ("aiohttp.server", "asyncio"):
         logging.getLogger(name).addFilter(_is_our_fault)
+    # No request has a body, and to unpack a stranger's could take seconds.
     runner = web.AppRunner(
-        Site(target, password).application(), access_log=None, shutdown_timeout=SHUTDOWN_S
-    )
+        Site(target, password).application(), access_log=None, shutdown_timeout=SHUTDOWN_S,
+        auto_decompress=False, lingering_time=0,
+    )  # fmt: skip
     await runner.setup()
     try:
         try:

@@ -53,6 +53,12 @@ UNEVEN = (
 )
 """Nothing shows which of the two it is, so the others keep waiting."""
 
+PREMATURE = (
+    "it got the state and completed the loop without a step. Unless the other ranks are done too, "
+    "compare this node's arguments with theirs, such as the number of steps"
+)
+"""A newcomer that left with 0 would take the job for done."""
+
 UNREACHABLE = (
     "this node is new, and the ranks did not connect in time since it joined. Look for a firewall "
     "or a wrong interface between it and the others. If they are only slow, raise pause_timeout"

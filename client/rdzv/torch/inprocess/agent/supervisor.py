@@ -236,7 +236,7 @@ class Supervisor:
                 self._log(logging.WARNING, f"every change will restart the workers: {detached}")
         except FailedError as failure:
             self._failure = str(failure)
-            self._step_aside(str(failure))
+            self._step_aside(self._failure)
             # A `finally` block may be saving the only state.
             only_state = self._none_stays or self._entry.is_needed
             self._stopping.after_failure(
@@ -429,6 +429,8 @@ class Supervisor:
         if not waits:
             meeting = self._server.meet(generation, "complete", None, COMPLETE_S)
             waits.append(Completion(meeting, COMPLETE_S, self._timeout_s))
+        if waits[0].timed_out and (found := self._pool.first(Did.COMPLETE)) and found[1].text:
+            raise FailedError(f"{found[0]} failed: {found[1].text}")
         futile = waits[0].is_futile(connected=self._node.engine.connected)
         late, released = waits[0].timed_out or (futile and not generation.over), waits[0].released
         if released or late or not self._pool.silent(Did.EXIT):
@@ -499,8 +501,7 @@ class Supervisor:
         is_due, count = self._retries.suspects_network(shapes), self._retries.count
         if is_due and (reason := self.network.check(generation, count, has_state=not self._new)):
             return reason
-        is_suspect = self._new and self._newcomers
-        if is_suspect and count and any(node.late for node in shapes):
+        if self._new and self._newcomers and count and any(node.late for node in shapes):
             self._pool.kill()  # Each further try would hold up the others for as long.
             raise FailedError(UNREACHABLE)
         delay_s = self._retries.delay_s(shapes)
@@ -571,11 +572,10 @@ class Supervisor:
         self._check_deadlines(now)
 
     def _check_deadlines(self, now: float) -> None:
-        short = Limit(self._timeout_s, "pause_timeout")
-        long = Limit(self._patience_s, "join_timeout")
+        bounds = Limit(self._timeout_s, "pause_timeout"), Limit(self._patience_s, "join_timeout")
         if (stuck := self._pool.silent(Did.ENTER)) is None:
             self._entry.stop()
-        elif limit := self._entry.exceeded(now, short, long):
+        elif limit := self._entry.exceeded(now, *bounds):
             if self._retries.count:  # It may hang again, so this must count.
                 self._pool.kill_hanging()  # The others may save their state.
                 raise FailedError(f"{stuck} hangs, and has made a collective fail")

@@ -32,6 +32,7 @@ from rdzv.torch.inprocess.worker.gap import COLLECTIVES, Gap, refusal, refuse_sa
 from rdzv.torch.inprocess.worker.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.worker.sleep import Sleep
 from rdzv.torch.inprocess.worker.subgroups import Subgroups
+from rdzv.torch.port import LOOPBACK
 from rdzv.torch.store_sockets import CONNECT_S, OPEN_TIMEOUT, await_listener, shut_down
 
 NCCL_SETTINGS = {
@@ -157,7 +158,10 @@ def open_store(stay: Stay, timeout: timedelta) -> dist.Store:
     """Open the store of a world whose ranks are all running."""
     env = stay.environment or os.environ
     host, port = env["MASTER_ADDR"], int(env["MASTER_PORT"])
-    serves = env["RANK"] == "0" and env["TORCHELASTIC_USE_AGENT_STORE"] != "True"
+    is_on_rank_0 = env.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    if is_on_rank_0 and env.get("GROUP_RANK") == "0":
+        host = LOOPBACK  # The node may have lost that address, or its name server.
+    serves = is_on_rank_0 and env["RANK"] == "0"
     if not serves:
         await_listener(host, port, timeout, lambda: stay.over)
     if stay.over:  # After a restart of the server, a later world's store may have this port.

@@ -40,6 +40,7 @@ from rdzv.torch.inprocess.patches.checkpoints import (
 )
 from rdzv.torch.inprocess.patches.compiled import forget_world
 from rdzv.torch.inprocess.patches.loaders import overlook_loaders, protect_loaders
+from rdzv.torch.inprocess.patience import PREMATURE
 from rdzv.torch.inprocess.signals import sigterm
 from rdzv.torch.inprocess.signals.warm_up import (
     is_rebuilding,
@@ -379,7 +380,9 @@ class _Trainer(Ordinary):
         if is_idle and (cut_short := self._generators.cut_short(source)):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
-        if self._groups.gap.await_completion(self._link.complete):
+        if doubt := PREMATURE if is_idle and source == "peer" and not self._stepped else "":
+            log.warning("rdzv: this worker waits for the others: %s", doubt)
+        if self._groups.gap.await_completion(functools.partial(self._link.complete, doubt)):
             self._warn_at_the_end()
             self._end(Did.DETACH)
             destroy_group_at_exit()

@@ -27,6 +27,7 @@ from rdzv.torch.inprocess.worker.groups import (
     open_store,
 )
 from rdzv.torch.inprocess.worker.link import Stay
+from rdzv.torch.port import bind_free_port
 from tests.kit.wait import TIMEOUT_S, until
 from tests.unit.client.torch.inprocess.alone import init_alone
 
@@ -118,6 +119,17 @@ def test_a_folder_named_gloo_does_not_make_an_error_that_of_a_collective(
     error = RuntimeError(text)
     assert is_collective_error(error) is is_gloos
     assert describe(error) == (text.partition("] ")[2] if is_gloos else f"RuntimeError: {text}")
+
+
+def test_the_node_of_rank_0_reaches_its_store_without_its_own_name_or_address() -> None:
+    with bind_free_port() as free:
+        port = str(free.getsockname()[1])
+    place = {"MASTER_ADDR": "a..b", "MASTER_PORT": port, "GROUP_RANK": "0"}
+    first, second = (
+        open_store(Stay(1, "", place | {"RANK": rank}), timedelta(seconds=1)) for rank in "01"
+    )
+    first.set("key", "value")
+    assert second.get("key") == b"value"
 
 
 def test_an_ended_world_does_not_use_a_store_that_has_got_its_port() -> None:
