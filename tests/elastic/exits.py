@@ -127,6 +127,18 @@ def ends_its_steps_on_a_signal(**_: object) -> None:
         report("cleaned_up")
 
 
+def trains_to_its_own_last_step(**_: object) -> None:
+    model, progress = torch.nn.Linear(1, 1), {"step": 0}
+    optimizer = torch.optim.SGD(model.parameters())
+    for world in elastic(model, optimizer, progress):
+        with world:
+            while progress["step"] < int(os.environ["STEPS"]):
+                optimizer.step()
+                progress["step"] += 1
+                report("step")
+                time.sleep(PACE_S)
+
+
 def evaluates_until_sigterm(**_: object) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())

@@ -5,10 +5,11 @@ import sys
 
 import pytest
 
+from rdzv.torch.inprocess.patience import PREMATURE
 from tests.elastic.job import Job
 from tests.kit.cluster import Cluster
 from tests.kit.processes import kill, succeed
-from tests.kit.wait import TIMEOUT_S
+from tests.kit.wait import TIMEOUT_S, until
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -89,6 +90,16 @@ def test_a_signal_to_the_worker_alone_does_not_take_it_out_of_the_job(cluster: C
     other.kill()
     succeed([node])
     assert len(node.events("world")) == 2
+
+
+def test_a_newcomer_whose_last_step_is_behind_the_job_says_so(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0.1"})
+    role = "exits:trains_to_its_own_last_step"
+    first = job.add(role, environment={"STEPS": str(10**9)})
+    first.wait_for("step", timeout_s=2 * TIMEOUT_S)
+    newcomer = job.add(role, environment={"STEPS": "1"})
+    until(lambda: PREMATURE in newcomer.log, 3 * TIMEOUT_S, "it warns")
+    assert PREMATURE not in first.log
 
 
 def test_ctrl_c_before_torchruns_first_look_at_its_workers_lets_them_save(cluster: Cluster) -> None:

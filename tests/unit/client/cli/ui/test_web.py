@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import gzip
 import signal
 import socket
+import zlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -87,3 +89,22 @@ def test_a_second_signal_finds_no_closed_socket(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(web, "_announce", lambda *_: signal.raise_signal(signal.SIGTERM))
     with contextlib.closing(asyncio.SelectorEventLoop()) as loop:
         assert loop.run_until_complete(serve()) == -1
+
+
+async def test_the_body_of_a_request_is_not_unpacked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    ports, unpack = asyncio.Queue[int](), Mock(wraps=zlib.decompressobj)
+    monkeypatch.setattr(zlib, "decompressobj", unpack)
+    monkeypatch.setattr(web, "_announce", lambda _, port, __: ports.put_nowait(port))
+    serving = asyncio.create_task(web.serve(Mock(), "127.0.0.1", 0, PASSWORD, in_link=False))
+    try:
+        reader, writer = await asyncio.open_connection("127.0.0.1", await ports.get())
+        with contextlib.closing(writer):
+            head = b"GET / HTTP/1.1\r\nHost: a\r\nContent-Encoding: gzip\r\nContent-Length: 9999"
+            writer.write(head + b"\r\n\r\n" + gzip.compress(bytes(2**20)))
+            assert (await reader.readline()).startswith(b"HTTP/1.1 200")
+    finally:
+        serving.cancel()
+        await asyncio.wait([serving])
+    unpack.assert_not_called()
