@@ -125,17 +125,22 @@ def _of_file(path: str, arguments: Sequence[str]) -> Command:
 
 def _file_of(module: str) -> str:
     """Return the file of a module, or the one that is missing. This imports nothing."""
-    path, top = module.replace(".", os.sep), module.partition(".")[0]
-    ends = (".py", f"{os.sep}__main__.py")
-    files = [
-        os.path.abspath(os.path.join(root, path + e)) for root in ["", *sys.path] for e in ends
-    ]
+    top, *below = module.split(".")
+    try:
+        spec = importlib.util.find_spec(top)  # It also knows archives and editable installs.
+    except (ImportError, ValueError):
+        return ""
+    folders = [*(spec.submodule_search_locations or ())] if spec else []
+    tops = [os.path.join(root, top) for root in ["", *sys.path]] + folders
+    stems = [os.path.abspath(os.path.join(one, *below)) for one in tops]
+    files = [stem + end for stem in stems for end in (".py", f"{os.sep}__main__.py")]
     if found := next(filter(os.path.isfile, files), ""):
         return found
-    with contextlib.suppress(ImportError, ValueError):
-        if importlib.util.find_spec(top) is None:  # It also knows archives and editable installs.
-            return files[0]
-    return ""
+    if spec is None:
+        return files[0]
+    is_plain = bool(folders) and all(map(os.path.isdir, folders))
+    is_compiled = any(os.path.exists(f"{stem}.pyc") for stem in stems)
+    return f"{stems[-1]}.py" if below and is_plain and not is_compiled else ""
 
 
 def of_this_process() -> Command:

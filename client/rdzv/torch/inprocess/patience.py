@@ -54,10 +54,10 @@ UNEVEN = (
 """Nothing shows which of the two it is, so the others keep waiting."""
 
 PREMATURE = (
-    "it got the state and completed the loop without a step. Unless the other ranks are done too, "
-    "compare this node's arguments with theirs, such as the number of steps"
+    "this worker got the state and completed the loop without a step. If the others still have "
+    "steps to make, they now hang: stop this node, and compare its arguments with theirs"
 )
-"""A newcomer that left with 0 would take the job for done."""
+"""The others may as well be in a long final save, so the newcomer must not fail."""
 
 UNREACHABLE = (
     "this node is new, and the ranks did not connect in time since it joined. Look for a firewall "

@@ -328,6 +328,7 @@ class SqliteStore:
         assert self._meta is not None
         # If this fails, the files stay open: their names may now belong to another server.
         database.check_in_place()
+        self._keep_lock()
         try:
             after = database.begin(self._meta, changes, version)
             self._failed = (after, dict(changes))
@@ -341,13 +342,17 @@ class SqliteStore:
         if self._bytes_since_checkpoint >= _LOG_BYTES_MAX:
             self._checkpoint(database)
 
+    def _keep_lock(self) -> None:
+        """An operator may have removed the lock file, or moved the state to a disk with room."""
+        assert self._lock is not None
+        if not self._lock.guards(self._files):
+            old, self._lock = self._lock, Lock(self._files)
+            old.release()
+
     def _open_again(self, changes: Changes) -> tuple[Database, bool]:
         """Reopen after an error. Also return whether these very changes are already stored."""
         assert self._meta is not None
-        assert self._lock is not None
-        if not self._lock.guards(self._files):  # The operator moved the state to a disk with room.
-            old, self._lock = self._lock, Lock(self._files)
-            old.release()
+        self._keep_lock()
         database = Database(self._files, damaged=self.damaged)
         try:
             meta = database.read_meta()

@@ -3,6 +3,7 @@
 import getpass
 import os
 import sys
+import zipfile
 from pathlib import Path
 
 import msgspec
@@ -125,7 +126,9 @@ def test_functions_and_containers_cannot_be_compared() -> None:
         ("-m pkg.train", "elastic"),
         ("-m pkg", "elastic"),
         ("-m json.tool", "ordinary"),
-        ("-m json.unknown", "unread"),
+        ("-m json.unknown", "missing"),
+        ("-m os.path", "unread"),
+        ("-m zipped.train", "unread"),
         ("trian.py", "missing"),
         ("-m trian", "missing"),
         ("-m pkg.trian", "missing"),
@@ -143,6 +146,10 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
     Path("pkg").mkdir()
     for file in ("train.py", "pkg/train.py", "pkg/__main__.py"):
         Path(file).write_text("for world in elastic(model): pass")
+    with zipfile.ZipFile("code.zip", "w") as archive:
+        for file in ("zipped/__init__.py", "zipped/train.py"):
+            archive.writestr(file, "")
+    monkeypatch.syspath_prepend(tmp_path / "code.zip")
     launch = of("job", command=of_entrypoint(sys.executable, words.split()))[1]
     assert launch.calls_elastic == (seen == "elastic")
     assert launch.unread == (seen in ("unread", "missing"))

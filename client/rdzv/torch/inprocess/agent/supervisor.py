@@ -429,8 +429,6 @@ class Supervisor:
         if not waits:
             meeting = self._server.meet(generation, "complete", None, COMPLETE_S)
             waits.append(Completion(meeting, COMPLETE_S, self._timeout_s))
-        if waits[0].timed_out and (found := self._pool.first(Did.COMPLETE)) and found[1].text:
-            raise FailedError(f"{found[0]} failed: {found[1].text}")
         futile = waits[0].is_futile(connected=self._node.engine.connected)
         late, released = waits[0].timed_out or (futile and not generation.over), waits[0].released
         if released or late or not self._pool.silent(Did.EXIT):

@@ -277,12 +277,9 @@ class Link:
             self.stay.reports_step = False
             self.tell(Did.STEP)
 
-    def complete(self, doubt: str = "") -> bool:
-        """Wait for all workers to complete the loop. Return False if the world ends first.
-
-        With a `doubt`, this one fails for that reason if they do not.
-        """
-        self.tell(Did.COMPLETE, doubt)
+    def complete(self) -> bool:
+        """Wait for all workers to complete the loop. Return False if the world ends first."""
+        self.tell(Did.COMPLETE)
         self._idle(lambda: self._finished or self.stay.over or self.asked_to_stop)
         return self._finished
 

@@ -380,9 +380,9 @@ class _Trainer(Ordinary):
         if is_idle and (cut_short := self._generators.cut_short(source)):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
-        if doubt := PREMATURE if is_idle and source == "peer" and not self._stepped else "":
-            log.warning("rdzv: this worker waits for the others: %s", doubt)
-        if self._groups.gap.await_completion(functools.partial(self._link.complete, doubt)):
+        if is_idle and source == "peer" and not self._stepped:
+            log.warning("rdzv: %s", PREMATURE)
+        if self._groups.gap.await_completion(self._link.complete):
             self._warn_at_the_end()
             self._end(Did.DETACH)
             destroy_group_at_exit()

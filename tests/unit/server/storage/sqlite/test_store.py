@@ -128,6 +128,13 @@ def test_a_second_server_is_refused(store: SqliteStore, tmp_path: Path) -> None:
     store.commit({b"a": b"1"})
 
 
+def test_a_removed_lock_returns_with_the_next_commit(store: SqliteStore, tmp_path: Path) -> None:
+    (tmp_path / "data" / f"{NAME}-lock").unlink()
+    store.commit({b"a": b"1"})
+    with pytest.raises(StorageError, match="in use by another server"):
+        SqliteStore(tmp_path / "data" / NAME)
+
+
 def test_t20_all_files_are_closed_to_others_whatever_the_umask(tmp_path: Path) -> None:
     before = os.umask(0)
     try:

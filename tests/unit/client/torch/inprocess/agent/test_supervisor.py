@@ -229,16 +229,6 @@ def test_a_worker_that_keeps_its_siblings_waiting_at_the_end_is_named(
     assert not host.has_order
 
 
-def test_a_newcomer_that_completes_alone_without_a_step_fails_instead_of_ending_the_job(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("rdzv.torch.inprocess.agent.supervisor.COMPLETE_S", 0.01)
-    _, done = pair(cluster)
-    done.say(Did.COMPLETE, "it made no step")
-    done.gets(Do.RELEASE)
-    until(lambda: "failed: it made no step" in cluster.servers[0].log, TIMEOUT_S, "it says why")
-
-
 def test_a_stranger_on_the_socket_changes_nothing(cluster: Cluster) -> None:
     hosts = pair(cluster)
     with new_socket() as sock:
