@@ -21,6 +21,9 @@ from rdzv_server.storage.bundle import Bundles
 RETRY_S = 1.0
 """A failed commit is retried after this long, since space may have been freed."""
 
+RETELL_S = 10.0
+"""A failure whose reason changes is reported again, but not sooner, so that the log stays short."""
+
 HANG_S = 1.0
 """A commit takes milliseconds. A slower one is reported after this long, as etcd does too."""
 
@@ -97,6 +100,7 @@ class GroupCommit:
         self._holding_since: float | None = None
         self._busy = False
         self._failed = self._hung = False
+        self._reason, self._told_at = "", 0.0
         self._watch: asyncio.TimerHandle | None = None
         self.clean = True
         """All changes are stored, and no effect is waiting."""
@@ -295,8 +299,9 @@ class GroupCommit:
         self._stop_watching()
         self._again = changes
         self._waiting = deque((max(at, number + 1), effects) for at, effects in self._waiting)
-        if not self._failed:
-            self._failed = True
+        now = self._loop.time()
+        if not self._failed or (text != self._reason and now >= self._told_at + RETELL_S):
+            self._failed, self._reason, self._told_at = True, text, now
             self._trouble(text)
         self._loop.call_later(RETRY_S, self._commit)
 

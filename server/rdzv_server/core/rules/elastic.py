@@ -39,6 +39,7 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
             generations.count_flap(tables, run, member)
         if join is not None and join.workers == "stopped":
             _forget_without_witness(tables, run)
+            _forget_if_begun_anew(tables, run, join.launch)
         _ask_to_warm_up(tables, run, member)
 
 
@@ -74,6 +75,25 @@ def _forget_without_witness(tables: Tables, run: Run) -> None:
     if kept != run.elastic_launches and not any(witnesses):
         run.elastic_launches = kept
         tables.save("run", run.id)
+
+
+def _forget_if_begun_anew(tables: Tables, run: Run, launch: msg.Launch | None) -> None:
+    """Other arguments, such as `--eval`, may skip the loop. Only a state is worth that risk.
+
+    The next node that shows an elastic command makes the others warm up after all.
+    """
+    if launch is None or run.live is not None or not _is_elastic(run, launch):
+        return
+    is_familiar = any(launch.arguments == known.arguments for known in run.elastic_launches)
+    if not is_familiar and not any(map(_may_have_state, run.members.values())):
+        run.elastic_launches = ()
+        tables.save("run", run.id)
+
+
+def _may_have_state(member: Member) -> bool:
+    """A server that has lost its own state knows only that the node was in a world."""
+    join = member.join
+    return member.has_state or (join is not None and member.warm and join.last is not None)
 
 
 def _learn(tables: Tables, run: Run, found: Iterable[msg.Launch]) -> None:

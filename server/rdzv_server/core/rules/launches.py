@@ -315,8 +315,13 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]] | None:
 
 
 def _was_replaced(member: Member, launch: Launch, generation: Generation) -> bool:
-    """A former participant's spares and replacements often have scheduler jobs of their own."""
+    """A former participant's spares and replacements often have scheduler jobs of their own.
+
+    An elastic one may itself have been a replacement with other arguments.
+    """
     heirs = (one for one in generation.launches if one.spare or member.drain is not None)
+    if member.join is not None and member.join.workers in ("starting", "ready"):
+        return any((launch.user, launch.script) == (heir.user, heir.script) for heir in heirs)
     return any(same_command(launch, heir) for heir in heirs)
 
 

@@ -28,7 +28,7 @@ from rdzv_server.core.rules import (
 from rdzv_server.core.rules.roster import recount
 from rdzv_server.core.rules.views import view_of
 from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.runs import Run
+from rdzv_server.core.state.runs import Phase, Run
 from rdzv_server.core.state.sessions import ConnectionState, Member, Role, Session
 from rdzv_server.core.state.tables import Tables, hash_of
 
@@ -521,7 +521,7 @@ def _blame_network(tables: Tables, run: Run) -> None:
     disconnects = run.disconnects
     for one in disconnects.blame_network():
         _give_time_to_return(tables, run, tables.sessions[one])
-    if not disconnects.reported:
+    if not disconnects.reported and run.phase is not Phase.CLOSED:
         disconnects.reported = True
         tables.report(
             "connections_lost_together", level="warning", run=run.id, fence=run.fence,

@@ -348,6 +348,19 @@ async def test_failure_and_recovery_are_reported_once_each(bench: Bench, disk: D
     assert bench.troubles == ["no space left", "", "device gone", ""]
 
 
+@pytest.mark.parametrize("is_due", [True, False])
+async def test_a_new_reason_is_reported_after_a_while(
+    bench: Bench, disk: Disk, monkeypatch: pytest.MonkeyPatch, is_due: bool
+) -> None:
+    monkeypatch.setattr(group_commit, "RETELL_S", 0 if is_due else 3_600)
+    bench.take("e", a=b"1")
+    for error in (FULL, FULL, StorageError("device gone", "io")):
+        disk.finish_one(error)
+    await begun(disk, 4)
+    assert bench.troubles == ["no space left", *["device gone"] * is_due]
+    disk.finish_all()
+
+
 @pytest.mark.parametrize("error", [None, FULL])
 async def test_a_hanging_commit_and_its_outcome_are_reported(
     bench: Bench, disk: Disk, monkeypatch: pytest.MonkeyPatch, error: StorageError | None

@@ -80,6 +80,7 @@ def test_closing_a_run_frees_the_places_of_nodes_that_were_cut_for_not_reading(l
     lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
     lab.advance(16)
     assert [one.node_id for one in lab.core.tables.sessions.values()] == ["connected"]
+    assert not lab.reported("connections_lost_together")
 
 
 def test_closing_a_run_frees_the_places_of_sessions_that_never_joined(lab: Lab) -> None:

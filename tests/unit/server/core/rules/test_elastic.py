@@ -12,6 +12,7 @@ from rdzv_server.core.rules.views import PROGRESS_S
 from tests.lab import Lab, Node, beat_all, policy, some
 
 TRAIN = msg.Launch(script="train.py")
+OTHER_ARGUMENTS = msg.Launch(script="train.py", arguments=b"other", calls_elastic=True)
 
 
 def join(*nodes: Node, workers: msg.WorkerStage = "ready") -> None:
@@ -98,10 +99,46 @@ def test_a_script_that_is_missing_has_not_lost_its_call_of_elastic(lab: Lab, unr
 def test_another_command_warms_up_if_it_is_unlikely_to_train_alone(
     lab: Lab, launch: msg.Launch, warms_up: bool
 ) -> None:
-    a, new = lab.nodes("a", "b", rules=policy(2))
-    a.join(workers="ready", launch=msg.Launch(script="train.py", calls_elastic=True))
+    _, gone = training(lab, policy(2), "a", "b")
+    gone.leave("drained")
+    new = lab.node("c", rules=policy(2))
     new.join(workers="stopped", launch=launch)
     assert (new.code is ErrorCode.WARM_UP_FIRST) == warms_up
+
+
+@pytest.mark.parametrize("other", ["trains", "waits", "has failed", "is a spare"])
+def test_other_arguments_warm_up_only_while_a_node_may_have_the_state(lab: Lab, other: str) -> None:
+    rules = policy(3)
+    a, b, c = training(lab, rules, "a", "b", "c")
+    a.leave("drained")
+    c.leave("drained")
+    if other == "is a spare":
+        join(lab.node("spare", rules=rules))
+        b.leave("drained")
+    elif other != "trains":
+        join(b, workers="ready" if other == "waits" else "starting")
+    new = lab.node("d", rules=rules).join(workers="stopped", launch=OTHER_ARGUMENTS)
+    assert (new.code is ErrorCode.WARM_UP_FIRST) == (other in ("trains", "waits"))
+
+
+def test_other_arguments_warm_up_after_all_when_the_state_returns(lab: Lab) -> None:
+    spare, early, holder, late = lab.nodes(*"abcd", rules=policy(5))
+    join(spare)
+    assert early.join(workers="stopped", launch=OTHER_ARGUMENTS).answer is None
+    holder.join(workers="ready", launch=TRAIN, last=msg.Fence(epoch=1, generation=1))
+    late.join(workers="stopped", launch=OTHER_ARGUMENTS)
+    assert early.code is late.code is ErrorCode.WARM_UP_FIRST
+
+
+def test_an_elastic_replacement_with_other_arguments_changes_places_with_a_spare(lab: Lab) -> None:
+    a, b, spare = lab.nodes("a", "b", "c", rules=policy(2))
+    join(a)
+    b.join(workers="ready", launch=OTHER_ARGUMENTS)
+    spare.join(workers="ready", launch=msg.Launch(script="train.py", spare=True))
+    b.join(workers="starting", launch=OTHER_ARGUMENTS)
+    join(a)
+    assert spare.joined
+    assert b.answer is None
 
 
 def test_a_missing_script_makes_no_ordinary_job_elastic(lab: Lab) -> None:
