@@ -120,11 +120,17 @@ def _of_program(program: str, words: list[str]) -> Command:
 
 
 def _of_file(path: str, arguments: Sequence[str]) -> Command:
-    return Command(os.path.abspath(path), arguments, file=os.path.abspath(path))
+    script = file = os.path.abspath(path)
+    if os.path.isdir(script):  # Python runs a folder's `__main__`, which may be compiled.
+        main = os.path.join(script, "__main__.py")
+        file = "" if os.path.exists(f"{main}c") and not os.path.exists(main) else main
+    return Command(script, arguments, file=file)
 
 
 def _file_of(module: str) -> str:
     """Return the file of a module, or the one that is missing. This imports nothing."""
+    if os.sep in module:  # No import finds a path, even if the file is there.
+        return f"-m {module}"
     top, *below = module.split(".")
     try:
         spec = importlib.util.find_spec(top)  # It also knows archives and editable installs.

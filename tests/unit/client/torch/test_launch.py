@@ -133,6 +133,11 @@ def test_functions_and_containers_cannot_be_compared() -> None:
         ("-m trian", "missing"),
         ("-m pkg.trian", "missing"),
         ("-m .", "unread"),
+        ("-m pkg/train", "missing"),
+        ("-m pkg/train.py", "missing"),
+        ("pkg", "elastic"),
+        ("pkg/empty", "missing"),
+        ("pkg/compiled", "unread"),
     ],
 )
 def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
@@ -143,7 +148,9 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
     seen: str,
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("pkg").mkdir()
+    for folder in ("pkg", "pkg/empty", "pkg/compiled"):
+        Path(folder).mkdir()
+    Path("pkg/compiled/__main__.pyc").touch()
     for file in ("train.py", "pkg/train.py", "pkg/__main__.py"):
         Path(file).write_text("for world in elastic(model): pass")
     with zipfile.ZipFile("code.zip", "w") as archive:
