@@ -129,8 +129,6 @@ def _of_file(path: str, arguments: Sequence[str]) -> Command:
 
 def _file_of(module: str) -> str:
     """Return the file of a module, or the one that is missing. This imports nothing."""
-    if os.sep in module:  # No import finds a path, even if the file is there.
-        return f"-m {module}"
     top, *below = module.split(".")
     try:
         spec = importlib.util.find_spec(top)  # It also knows archives and editable installs.
@@ -140,7 +138,10 @@ def _file_of(module: str) -> str:
     tops = [os.path.join(root, top) for root in ["", *sys.path]] + folders
     stems = [os.path.abspath(os.path.join(one, *below)) for one in tops]
     files = [stem + end for stem in stems for end in (".py", f"{os.sep}__main__.py")]
-    if found := next(filter(os.path.isfile, files), ""):
+    found = next(filter(os.path.isfile, files), "")
+    if os.sep in module or (module.endswith(".py") and not found):
+        return f"-m {module}"  # No import finds a path, even if the file is there.
+    if found:
         return found
     if spec is None:
         return files[0]

@@ -135,6 +135,7 @@ def test_functions_and_containers_cannot_be_compared() -> None:
         ("-m .", "unread"),
         ("-m pkg/train", "missing"),
         ("-m pkg/train.py", "missing"),
+        ("-m string.py", "missing"),
         ("pkg", "elastic"),
         ("pkg/empty", "missing"),
         ("pkg/compiled", "unread"),
