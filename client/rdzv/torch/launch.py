@@ -128,7 +128,13 @@ def _of_file(path: str, arguments: Sequence[str]) -> Command:
 
 
 def _file_of(module: str) -> str:
-    """Return the file of a module, or the one that is missing. This imports nothing."""
+    """Return the file of a module, or "" if that is unknown. This imports nothing.
+
+    A module that certainly does not exist gets a name that no file has.
+    """
+    missing = f"-m {module}"
+    if os.sep in module:  # No import finds a path, even if the file is there.
+        return missing
     top, *below = module.split(".")
     try:
         spec = importlib.util.find_spec(top)  # It also knows archives and editable installs.
@@ -138,16 +144,14 @@ def _file_of(module: str) -> str:
     tops = [os.path.join(root, top) for root in ["", *sys.path]] + folders
     stems = [os.path.abspath(os.path.join(one, *below)) for one in tops]
     files = [stem + end for stem in stems for end in (".py", f"{os.sep}__main__.py")]
-    found = next(filter(os.path.isfile, files), "")
-    if os.sep in module or (module.endswith(".py") and not found):
-        return f"-m {module}"  # No import finds a path, even if the file is there.
-    if found:
+    if found := next(filter(os.path.isfile, files), ""):
         return found
-    if spec is None:
-        return files[0]
-    is_plain = bool(folders) and all(map(os.path.isdir, folders))
-    is_compiled = any(os.path.exists(f"{stem}.pyc") for stem in stems)
-    return f"{stems[-1]}.py" if below and is_plain and not is_compiled else ""
+    is_compiled = any(os.path.exists(f"{file}c") for file in files)
+    if folders:
+        is_elsewhere = not all(map(os.path.isdir, folders))
+    else:  # A plain module has none below it, unless it adds one as `os` does.
+        is_elsewhere = spec is not None and (not below or module in sys.modules)
+    return "" if is_compiled or is_elsewhere else missing
 
 
 def of_this_process() -> Command:

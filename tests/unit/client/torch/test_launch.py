@@ -135,7 +135,11 @@ def test_functions_and_containers_cannot_be_compared() -> None:
         ("-m .", "unread"),
         ("-m pkg/train", "missing"),
         ("-m pkg/train.py", "missing"),
-        ("-m string.py", "missing"),
+        ("-m textwrap.py", "missing"),
+        ("-m textwrap.main", "missing"),
+        ("-m email", "missing"),
+        ("-m compiled", "unread"),
+        ("-m pkg.compiled", "unread"),
         ("pkg", "elastic"),
         ("pkg/empty", "missing"),
         ("pkg/compiled", "unread"),
@@ -151,7 +155,8 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
     monkeypatch.chdir(tmp_path)
     for folder in ("pkg", "pkg/empty", "pkg/compiled"):
         Path(folder).mkdir()
-    Path("pkg/compiled/__main__.pyc").touch()
+    for file in ("compiled.pyc", "pkg/compiled/__main__.pyc"):
+        Path(file).touch()
     for file in ("train.py", "pkg/train.py", "pkg/__main__.py"):
         Path(file).write_text("for world in elastic(model): pass")
     with zipfile.ZipFile("code.zip", "w") as archive:

@@ -104,8 +104,9 @@ class Absence:
             # During a suspension, the job may have been started again.
             is_next = remembers and joined.fence.generation == own.number + 1
             return self._woke_at > -math.inf and joined.fence.generation > 1 and not is_next
-        if joined.idle_ms is None:
-            return False
+        if joined.idle_ms is None:  # A server that has lost its state may have forgotten a save.
+            then, now = self._welcome, self._engine.welcome
+            return bool(then and now and then.epoch != now.epoch)
         return time.monotonic() - self._started_at > joined.idle_ms / 1000 + STARTUP_S
 
     def _has_older_state(self, own: Generation) -> bool:

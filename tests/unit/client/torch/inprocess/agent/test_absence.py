@@ -77,6 +77,16 @@ def test_s39_a_missed_generation_counts_also_after_a_restart_of_the_server(
     assert Absence(engine).has_missed_a_world(LAST, joined) is outdated
 
 
+@pytest.mark.parametrize(("epoch", "outdated"), [(1, False), (2, True)])
+def test_s39_new_workers_distrust_their_checkpoint_if_the_server_lost_its_state_since_their_start(
+    epoch: int, outdated: bool
+) -> None:
+    engine = copy.copy(ENGINE)
+    absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=epoch)
+    joined: Any = SimpleNamespace(fence=Fence(2, 1), idle_ms=None)
+    assert absence.has_missed_a_world(None, joined) is outdated
+
+
 def test_a_job_keeps_its_state_if_the_server_goes_back_to_an_earlier_state_of_its_own() -> None:
     engine: Any = SimpleNamespace(connected=False, welcome=SimpleNamespace(epoch=0))
     absence, engine.welcome = Absence(engine), SimpleNamespace(epoch=1)
