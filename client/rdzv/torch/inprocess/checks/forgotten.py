@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DistributedSampler
 
+from rdzv.exits import raised_by_signal
 from rdzv.torch.inprocess.checks.laps import leaves
 from rdzv.torch.inprocess.patches.wrapping import AROUND_LOAD, watching
 from rdzv.torch.inprocess.state.packing import pack
@@ -87,7 +88,9 @@ def _is_carried(one: object, number: str, parts: Parts) -> bool:
     setattr(one, number, value + MARK)
     try:
         marked = read()
-    except Exception:  # noqa: BLE001 (whatever objects to the number has read it)
+    except Exception as error:  # Whatever objects to the number has read it.
+        if raised_by_signal(error):
+            raise
         return True
     finally:
         setattr(one, number, value)

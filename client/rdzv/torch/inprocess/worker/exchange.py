@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 import torch.distributed as dist
 from torch.optim.lr_scheduler import LRScheduler
 
+from rdzv.exits import raised_by_signal
 from rdzv.torch.inprocess.checks.builds import Build, build_of, match_build
 from rdzv.torch.inprocess.checks.forgotten import load_in_place
 from rdzv.torch.inprocess.checks.origin import Origin, check_origin, own_origin
@@ -222,7 +223,9 @@ class TrainingState:
             capture = self._parts.capture_apart if self._rebuilt else self._parts.capture
             try:
                 self._capture = capture()
-            except Exception:  # noqa: BLE001 (a `state_dict()` may have asked for its rank)
+            except Exception as error:  # A `state_dict()` may have asked for its rank.
+                if raised_by_signal(error):
+                    raise
                 with with_group():
                     self._capture = capture()
             self._parts = None

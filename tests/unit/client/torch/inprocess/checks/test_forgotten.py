@@ -1,6 +1,7 @@
 """A scheduler or a scaler that is not part of the state."""
 
 import itertools
+import signal
 from types import SimpleNamespace
 
 import pytest
@@ -32,6 +33,26 @@ def test_s39_a_scheduler_that_was_not_passed_gets_a_warning(warnings: list[str])
     elastic(model, optimizer, {"step": 0}, clock)
     assert "OneCycleLR" in warnings
     assert scheduler.last_epoch == 0
+
+
+def test_the_search_for_a_scheduler_passes_on_the_error_of_a_signal_handler() -> None:
+    def preempt(*_: object) -> None:
+        raise RuntimeError("preempted")
+
+    def state_dict() -> dict[str, int]:
+        if scheduler.last_epoch:  # Only the search changes that.
+            signal.raise_signal(signal.SIGUSR1)
+        return {}
+
+    optimizer = torch.optim.SGD([torch.ones(1)])
+    scheduler = lr_scheduler.LinearLR(optimizer)
+    parts = Parts((optimizer, SimpleNamespace(state_dict=state_dict, load_state_dict=print)))
+    before = signal.signal(signal.SIGUSR1, preempt)
+    try:
+        with pytest.raises(RuntimeError, match="preempted"):
+            forgotten.check_forgotten(parts)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
 
 
 @pytest.mark.parametrize(

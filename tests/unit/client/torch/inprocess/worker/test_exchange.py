@@ -1,6 +1,7 @@
 """The choice of the state that a new world begins with."""
 
 import contextlib
+import signal
 from unittest.mock import Mock
 
 import pytest
@@ -103,6 +104,22 @@ def courier(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """It serves a world of one rank."""
     monkeypatch.setattr(exchange, "dist", Mock(get_rank=lambda: 0, get_world_size=lambda: 1))
     return Mock(gather=lambda row: [list(row)])
+
+
+def test_an_error_of_a_signal_handler_is_not_taken_for_one_of_a_state_dict(courier: Mock) -> None:
+    def preempt(signum: int, frame: object) -> None:
+        signal.signal(signum, signal.SIG_IGN)
+        raise RuntimeError("preempted")
+
+    own, model = exchange.TrainingState(courier), torch.nn.Linear(1, 1)
+    own.restore(Parts((model, torch.optim.SGD(model.parameters()))), None, rebuilt=False)
+    model.register_state_dict_pre_hook(lambda *_: signal.raise_signal(signal.SIGUSR1))
+    before = signal.signal(signal.SIGUSR1, preempt)
+    try:
+        with pytest.raises(RuntimeError, match="preempted"):
+            own.put_aside(1, contextlib.nullcontext)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
 
 
 @pytest.mark.parametrize("rebuilt", [False, True])
