@@ -73,9 +73,10 @@ class Host:
         return self.supervisor.waiting(self.node.engine.view) > 0
 
 
-def pair(cluster: Cluster, timeout_s: float = TIMEOUT_S) -> tuple[Host, Host]:
+def pair(cluster: Cluster, timeout_s: float = TIMEOUT_S, min_nodes: int = 1) -> tuple[Host, Host]:
     cluster.server()
-    a, b = Host(cluster, "a"), Host(cluster, "b", timeout_s)
+    a = Host(cluster, "a", min_nodes=min_nodes)
+    b = Host(cluster, "b", timeout_s, min_nodes=min_nodes)
     assert [host.enters().environment["RANK"] for host in (a, b)] == ["0", "1"]
     # A node that is not known to have the state would wait for the other's save.
     until(lambda: a.supervisor._up and b.supervisor._up, TIMEOUT_S, "both have the state")

@@ -346,10 +346,7 @@ def test_a_node_that_the_job_needs_gives_up_only_for_a_spare(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ruling, "CUT_OFF_S", 0.1)
-    cluster.server()
-    hosts = broken, healthy = [Host(cluster, name, min_nodes=2) for name in "ab"]
-    for host in hosts:
-        host.enters()
+    hosts = broken, healthy = pair(cluster, min_nodes=2)
     plug(broken, DEAD)
     fail_twice(hosts)
     stays(lambda: not broken.has_order, 0.7, "it keeps its workers")
