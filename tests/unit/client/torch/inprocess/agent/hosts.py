@@ -16,10 +16,10 @@ class Host:
 
     def __init__(
         self, cluster: Cluster, name: str, timeout_s: float = TIMEOUT_S, workers: int = 1,
-        min_nodes: int = 1,
+        min_nodes: int = 1, **options: float,
     ) -> None:  # fmt: skip
-        sizes = {"min_nodes": min_nodes, "max_nodes": max(2, min_nodes)}
-        client = cluster.client(cluster.servers[0], "job", node_id=name, **sizes)
+        options |= {"min_nodes": min_nodes, "max_nodes": max(2, min_nodes)}
+        client = cluster.client(cluster.servers[0], "job", node_id=name, **options)
         client.connect()
         self.node = Node(client, "")
         cluster.callback(self.node.close, "drained", "", None, 1.0)

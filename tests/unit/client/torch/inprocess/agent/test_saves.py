@@ -12,7 +12,7 @@ pytestmark = pytest.mark.torch
 
 
 def is_replaced_only_after_its_save(cluster: Cluster, last: Host, *, leaves: bool = False) -> None:
-    spare = Host(cluster, "spare")
+    spare = Host(cluster, "spare", last_call_timeout_s=0.1)
     until(lambda: cluster.servers[0].status("job").reason == SAVING, TIMEOUT_S, "the spare waits")
     assert not spare.has_order
     last.supervisor.close()

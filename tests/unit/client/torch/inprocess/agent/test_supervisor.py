@@ -277,7 +277,7 @@ def test_a_spare_stays_outdated_when_the_server_loses_its_state(cluster: Cluster
         spare.gets(Do.STAND_BY)
     for host in hosts:
         host.supervisor.close()
-    cluster.servers[0].restart()
+    cluster.servers[0].restart()  # It keeps the places for their former holders for half a minute.
     assert all(spare.enters().outdated for spare in spares)
 
 
@@ -389,22 +389,28 @@ def test_a_busy_worker_with_the_only_state_is_waited_for(cluster: Cluster) -> No
 
 def test_a_newcomer_gets_no_worker_restarted_that_has_no_step_to_stop_at(cluster: Cluster) -> None:
     cluster.server()
-    busy = Host(cluster, "a", timeout_s=2.0)
+    busy = Host(cluster, "a", timeout_s=2.0, last_call_timeout_s=0.1)
     busy.enters()
     until(lambda: busy.supervisor._up, TIMEOUT_S, "it is up")
-    new = Host(cluster, "b")
+    new = Host(cluster, "b", last_call_timeout_s=0.1)
+
+    def go_on_without_needing_its_state() -> None:
+        busy.gets(Do.ENTER)
+        while new._channel.receive().what is not Do.ENTER:  # type: ignore[union-attr]
+            pass
+        new.world = new.pool.world
+        new.say(Did.ENTER)  # Otherwise its own deadline would end the world.
+        new.node.client.generation.kv.set(STATE_KEY, "")  # type: ignore[union-attr]
+
     busy.gets(Do.HOLD)
     busy.say(Did.HOLD)
     busy.shuts()
-    busy.gets(Do.ENTER)
-    while new._channel.receive().what is not Do.ENTER:  # type: ignore[union-attr]
-        pass
-    new.node.client.generation.kv.set(STATE_KEY, "")  # type: ignore[union-attr]
+    go_on_without_needing_its_state()
     stays(lambda: not busy.restarts, 3.5, "its setup goes on")
-    new.world = new.pool.world
     new.say(Did.BREAK, "its init has timed out")
     for host in (new, busy):
         host.shuts()
+    go_on_without_needing_its_state()
     until(lambda: busy.restarts, TIMEOUT_S, "it counts as hanging")
 
 
