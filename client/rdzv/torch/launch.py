@@ -95,7 +95,7 @@ def of_entrypoint(entrypoint: Callable[..., object] | str, args: Sequence[object
         return _of_program(entrypoint, words)._replace(opaque=opaque)
     name = getattr(entrypoint, "__qualname__", type(entrypoint).__name__)
     if name == "run_script_path" and words:  # torchrun --run-path
-        return _of_file(words[0], words[1:])
+        return _of_script(words[0], words[1:])
     process = of_this_process()
     # A function also depends on its closure and on global variables.
     return Command(f"{process.script}:{name}", [*process.arguments, *words], opaque=True)
@@ -110,16 +110,16 @@ def _of_program(program: str, words: list[str]) -> Command:
                 local = os.path.isdir(top) or os.path.isfile(f"{top}.py")
                 name = os.path.abspath(module) if local else module
                 # Another interpreter has other packages.
-                file = _file_of(module) if program == sys.executable else ""
+                file = _module_file(module) if program == sys.executable else ""
                 return Command(name, arguments, file=file)
             case [script, *arguments] if not script.startswith("-"):
-                return _of_file(script, arguments)
+                return _of_script(script, arguments)
             case _:
                 pass
-    return _of_file(shutil.which(program) or program, words)
+    return _of_script(shutil.which(program) or program, words)
 
 
-def _of_file(path: str, arguments: Sequence[str]) -> Command:
+def _of_script(path: str, arguments: Sequence[str]) -> Command:
     script = file = os.path.abspath(path)
     if os.path.isdir(script):  # Python runs a folder's `__main__`, which may be compiled.
         main = os.path.join(script, "__main__.py")
@@ -127,7 +127,7 @@ def _of_file(path: str, arguments: Sequence[str]) -> Command:
     return Command(script, arguments, file=file)
 
 
-def _file_of(module: str) -> str:
+def _module_file(module: str) -> str:
     """Return the file of a module, or "" if that is unknown. This imports nothing.
 
     A module that certainly does not exist gets a name that no file has.
