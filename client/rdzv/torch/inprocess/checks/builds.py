@@ -10,7 +10,8 @@ from torch.nn import Module
 
 from rdzv.torch.inprocess.state.order import named_modules
 from rdzv.torch.inprocess.state.packing import is_sharded
-from rdzv.torch.inprocess.state.parts import Parts, fully_sharded, in_buckets
+from rdzv.torch.inprocess.state.parts import Parts, fully_sharded
+from rdzv.torch.inprocess.state.reducers import in_buckets
 
 
 class Build(NamedTuple):

@@ -18,7 +18,8 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from rdzv.engine.background import Refresher
-from rdzv.torch.inprocess.state.parts import Parts, first_values, is_readable
+from rdzv.torch.inprocess.state.parts import Parts
+from rdzv.torch.inprocess.state.storage import first_values, is_readable
 
 log = logging.getLogger("rdzv")
 

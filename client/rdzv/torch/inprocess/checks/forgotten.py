@@ -18,9 +18,11 @@ from torch.utils.data import DistributedSampler
 from rdzv.exits import raised_by_signal
 from rdzv.torch.inprocess.checks.laps import leaves
 from rdzv.torch.inprocess.patches.wrapping import AROUND_LOAD, watching
+from rdzv.torch.inprocess.state.heap import instances
 from rdzv.torch.inprocess.state.packing import pack
-from rdzv.torch.inprocess.state.parts import Parts, instances, storages
+from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.state.state_dicts import unwrap
+from rdzv.torch.inprocess.state.storage import storages
 
 log = logging.getLogger("rdzv")
 

@@ -17,8 +17,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DistributedSampler
 
 from rdzv.torch.inprocess.checks.laps import ENTRIES_MAX, Jump, leaves
+from rdzv.torch.inprocess.state.heap import instances
 from rdzv.torch.inprocess.state.packing import Courier
-from rdzv.torch.inprocess.state.parts import Parts, instances
+from rdzv.torch.inprocess.state.parts import Parts
 
 log = logging.getLogger("rdzv")
 

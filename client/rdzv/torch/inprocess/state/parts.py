@@ -1,23 +1,20 @@
 """The objects that hold a script's training state, and how to read and write each kind."""
 
 import contextlib
-import gc
 import hashlib
-import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from rdzv.torch.inprocess.patches.checkpoints import forget_helper, forget_plans
-from rdzv.torch.inprocess.patches.defaults import unbind_default_groups
 from rdzv.torch.inprocess.state.dicts import Dicts, targets
 from rdzv.torch.inprocess.state.freezing import Freezing
 from rdzv.torch.inprocess.state.gradients import Gradients
+from rdzv.torch.inprocess.state.heap import instances
 from rdzv.torch.inprocess.state.layouts import (
     Layout,
     adopt_buffer_types,
@@ -34,6 +31,7 @@ from rdzv.torch.inprocess.state.order import (
     paths_and_children,
 )
 from rdzv.torch.inprocess.state.packing import Packed, is_equal, is_sharded, layout_of, pack, unpack
+from rdzv.torch.inprocess.state.reducers import in_buckets, reduced_by, renew_reducer
 from rdzv.torch.inprocess.state.state_dicts import (
     keeping_groups,
     load_module,
@@ -44,6 +42,7 @@ from rdzv.torch.inprocess.state.state_dicts import (
     state_of,
     unwrap,
 )
+from rdzv.torch.inprocess.state.storage import is_readable
 
 HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpeedEngine"}
 """Their ranks hold different data in plain tensors, so a copy from another rank would be wrong."""
@@ -145,7 +144,7 @@ class Parts:
         self._named_modules = NamedList(inner, partial(named_modules, self.modules))
         self._named_parameters = NamedList(self.parameters, partial(named_parameters, self.modules))
         self.freezing = Freezing(self.parameters, self.optimizers)
-        reduced = {one for wrapper in self.wrappers for one in _reduced(wrapper)}
+        reduced = {one for wrapper in self.wrappers for one in reduced_by(wrapper)}
         self.freezing.reduced = {at for at, one in enumerate(self.parameters) if one in reduced}
         self.gradients = Gradients(self.weights)
         self.examples = {layout_of(one): one for one in self.parameters if is_sharded(one)}
@@ -452,7 +451,7 @@ class Parts:
         # The script may thaw frozen layers again, and then expects them to be reduced.
         with self.freezing.thawed(self.freezing.reduced):
             for wrapper in self.wrappers:
-                _rewrap(wrapper)
+                renew_reducer(wrapper)
 
 
 def fully_sharded(modules: list[torch.nn.Module]) -> list[Any]:
@@ -465,54 +464,10 @@ def _bit(number: int) -> int:
     return 1 << min(number, 62)
 
 
-def _rewrap(wrapper: DistributedDataParallel) -> None:
-    hooks, wrapper._comm_hooks = wrapper._comm_hooks, []
-    vars(wrapper).pop("_sync_buffers", None)
-    wrapper.__setstate__({
-        "require_forward_param_sync": True,
-        "require_backward_grad_sync": True,
-        "_has_rebuilt_buckets": False,
-        "_static_graph_delay_allreduce_enqueued": False,
-    })  # fmt: skip
-    for hook, state in hooks:
-        wrapper.register_comm_hook(None if state is None else dist.group.WORLD, hook)
-
-
-def _reduced(wrapper: DistributedDataParallel) -> list[torch.Tensor]:
-    """Return the parameters that were trainable when a model was wrapped."""
-    parameters = list(wrapper.parameters())
-    reducer = vars(wrapper).get("reducer")
-    if all(one.requires_grad for one in parameters) or not isinstance(reducer, dist.Reducer):
-        return [one for one in parameters if one.requires_grad]
-    # This briefly takes as much memory as the gradients.
-    return [one for bucket in reducer._get_zeros_like_grad_buckets() for one in bucket.parameters()]
-
-
-def in_buckets() -> set[torch.Tensor]:
-    """Return the parameters of this world's DDP objects, whether the script passed those or not."""
-    found = instances(DistributedDataParallel)
-    live = (one for one in found if isinstance(vars(one).get("reducer"), dist.Reducer))
-    return {parameter for one in live for parameter in one.parameters()}
-
-
 def _has_optimizer(state: object) -> bool:
     if isinstance(state, Mapping):
         return "param_groups" in state or any(map(_has_optimizer, state.values()))
     return isinstance(state, list | tuple) and any(map(_has_optimizer, state))
-
-
-def _do_nothing() -> None:
-    pass
-
-
-class _RetiredReducer:
-    def __getattr__(self, name: str) -> NoReturn:
-        raise AttributeError(
-            "this DistributedDataParallel belongs to an earlier world: pass it to elastic(), or "
-            "create a new one in each world. After `model = DDP(model)` in the loop, the next "
-            "world wraps the old wrapper, so give it a name of its own. To train or copy a model "
-            "in `load`, use the inner one"
-        )
 
 
 def set_modes(modules: list[torch.nn.Module], modes: list[bool]) -> None:
@@ -523,77 +478,3 @@ def set_modes(modules: list[torch.nn.Module], modes: list[bool]) -> None:
                 module.train(training)
     for module, training in pairs(modules, modes):
         module.training = training
-
-
-def _plain_part(whole: object) -> torch.Tensor | None:
-    """Return this rank's values, if they are in an ordinary dense tensor with its own storage."""
-    local: Any = getattr(whole, "_local_tensor", whole)
-    is_plain = type(local) in (torch.Tensor, torch.nn.Parameter) and local.layout is torch.strided
-    return local if is_plain else None
-
-
-def storages(tensors: Iterable[object]) -> set[int]:
-    """Return the addresses of their memory. A view or a state dict has the same as its weight."""
-    plain = (one for one in map(_plain_part, tensors) if one is not None)
-    return {one.untyped_storage().data_ptr() for one in plain} - {0}
-
-
-def is_readable(weight: torch.Tensor) -> bool:
-    """Leave out quantized and sparse weights, and those that a library has moved away."""
-    local = _plain_part(weight)
-    if local is None or local.is_meta or not local.is_floating_point():
-        return False
-    return bool(local.untyped_storage().size() > 0)
-
-
-def first_values(weight: torch.Tensor, count: int) -> torch.Tensor:
-    """Return a few of this rank's values, without a copy of the whole weight."""
-    local = getattr(weight, "_local_tensor", weight)
-    return torch.atleast_1d(local.detach())[:1].flatten()[:count]
-
-
-def release_old_world(kept: Parts) -> None:
-    """Free what refers to the old groups. An old reducer would still react to each gradient."""
-    for wrapper in (*kept.wrappers, *instances(DistributedDataParallel)):
-        if isinstance(vars(wrapper).get("reducer"), dist.Reducer):
-            wrapper.reducer._remove_autograd_hooks()
-            wrapper.reducer = wrapper.logger = _RetiredReducer()
-            wrapper.process_group = None
-            wrapper._sync_buffers = _do_nothing  # An evaluation would crash without a group.
-            for hook in (
-                () if wrapper in kept.wrappers else vars(wrapper).get("_accum_grad_hooks", ())
-            ):
-                hook.remove()  # These are the reducer under `optimize_ddp="python_reducer"`.
-    if (tensors := sys.modules.get("torch.distributed.tensor")) is not None:
-        _clear_mesh_caches(tensors)
-        tensors._random._rng_tracker = None  # A newcomer makes its own with a broadcast.
-        for mesh in instances(dist.DeviceMesh):  # torch 2.11 never frees a mesh.
-            vars(mesh).get("_pg_registry", {}).clear()
-    forget_helper()
-    forget_plans()
-    unbind_default_groups()
-    gc.collect()
-
-
-def instances(*kinds: type) -> list[Any]:
-    """Find objects by their reference to their class.
-
-    A list of all objects would include a tuple that another thread is still filling, and Python
-    then fails to resize it.
-    """
-    classes = list(kinds)
-    for kind in classes:
-        classes += type.__subclasses__(kind)
-    return [one for one in gc.get_referrers(*classes) if issubclass(type(one), kinds)]
-
-
-def _clear_mesh_caches(tensors: Any) -> None:
-    """Meshes of the same shape compare equal, so DTensor's caches would hand out the old one."""
-    propagator = tensors.DTensor._op_dispatcher.sharding_propagator
-    topologies = tensors._collective_utils.MeshTopoInfo
-    for owner in (propagator, type(propagator), tensors._redistribute, topologies):
-        for value in (getattr(owner, name) for name in list(vars(owner))):
-            if hasattr(type(value), "cache_clear"):
-                value.cache_clear()
-    getattr(tensors._redistribute, "clear_redistribute_planner_cache", lambda: None)()
-    getattr(torch._C, "_clear_DTensor_sharding_propagator_cache", lambda: None)()

@@ -27,7 +27,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from rdzv.torch.inprocess.checks.forgotten import StrayOptimizers
 from rdzv.torch.inprocess.patches.wrapping import AROUND_DDP, AROUND_LOAD, ON_ERROR, watching
 from rdzv.torch.inprocess.signals.warm_up import run_deferred_handlers
-from rdzv.torch.inprocess.state.parts import Parts, instances
+from rdzv.torch.inprocess.state.heap import instances
+from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup
 from rdzv.torch.inprocess.worker.groups import CollectiveMark, describe, is_collective_error
 from rdzv.torch.inprocess.worker.link import Link, WorldEnded

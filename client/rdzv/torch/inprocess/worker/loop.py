@@ -49,7 +49,7 @@ from rdzv.torch.inprocess.signals.warm_up import (
 )
 from rdzv.torch.inprocess.state.caches import Caches
 from rdzv.torch.inprocess.state.packing import Courier
-from rdzv.torch.inprocess.state.parts import Parts, release_old_world
+from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker import startup
 from rdzv.torch.inprocess.worker.connect import connect
 from rdzv.torch.inprocess.worker.exchange import (
@@ -69,6 +69,7 @@ from rdzv.torch.inprocess.worker.groups import (
 )
 from rdzv.torch.inprocess.worker.link import Interrupted, Link, Stay, WorldEnded, main_frame
 from rdzv.torch.inprocess.worker.ordinary import Load, Ordinary
+from rdzv.torch.inprocess.worker.release import release_old_world
 from rdzv.torch.inprocess.worker.stateless import exit_stateless, without_cleanup
 from rdzv.torch.inprocess.worker.transfers import Transfers
 from rdzv.torch.inprocess.worker.world import World

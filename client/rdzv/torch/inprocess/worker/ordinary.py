@@ -15,7 +15,8 @@ from rdzv.exits import is_handling, is_within_handler
 from rdzv.torch.inprocess.patches.loaders import overlook_loaders, overlook_loaders_in_cleanup
 from rdzv.torch.inprocess.signals.sigterm import TERMINATED
 from rdzv.torch.inprocess.state.packing import is_sharded
-from rdzv.torch.inprocess.state.parts import Parts, is_readable
+from rdzv.torch.inprocess.state.parts import Parts
+from rdzv.torch.inprocess.state.storage import is_readable
 from rdzv.torch.inprocess.worker.gate import only_creates_state, steps_under_way
 from rdzv.torch.inprocess.worker.outer import callers_of_step, wraps
 

@@ -15,14 +15,8 @@ from rdzv.torch.inprocess.state.layouts import (
     floats,
     layouts,
 )
-from rdzv.torch.inprocess.state.parts import (
-    STATISTICS,
-    Parts,
-    first_values,
-    is_readable,
-    set_modes,
-    storages,
-)
+from rdzv.torch.inprocess.state.parts import STATISTICS, Parts, set_modes
+from rdzv.torch.inprocess.state.storage import first_values, is_readable, storages
 
 SAMPLE_VALUES = 256
 """A swap changes nearly all weights, so a few of them show it."""

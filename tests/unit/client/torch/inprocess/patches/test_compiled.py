@@ -18,7 +18,8 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from rdzv.torch.inprocess.patches.compiled import forget_world, watch_compiler
 from rdzv.torch.inprocess.patches.wrapping import watch_models
-from rdzv.torch.inprocess.state.parts import Parts, release_old_world
+from rdzv.torch.inprocess.state.parts import Parts
+from rdzv.torch.inprocess.worker.release import release_old_world
 
 pytestmark = pytest.mark.torch
 

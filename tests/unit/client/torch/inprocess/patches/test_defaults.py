@@ -12,7 +12,8 @@ import inspect, torch.distributed as dist
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 from torch.distributed.nn import all_gather, all_reduce
-from rdzv.torch.inprocess.state.parts import Parts, release_old_world
+from rdzv.torch.inprocess.state.parts import Parts
+from rdzv.torch.inprocess.worker.release import release_old_world
 dist.destroy_process_group()
 release_old_world(Parts(()))
 for one in (all_gather, all_reduce, ShardedGradScaler):

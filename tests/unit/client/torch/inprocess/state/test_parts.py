@@ -15,8 +15,10 @@ import torch.distributed as dist
 
 from rdzv.torch import elastic
 from rdzv.torch.inprocess.patches.wrapping import AROUND_DDP, watching
-from rdzv.torch.inprocess.state.parts import Parts, instances, release_old_world
+from rdzv.torch.inprocess.state.heap import instances
+from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.state.state_dicts import load_module
+from rdzv.torch.inprocess.worker.release import release_old_world
 from tests.unit.client.torch.inprocess.alone import init_alone
 from tests.unit.client.torch.inprocess.state.test_packing import over_the_wire
 
