@@ -82,18 +82,21 @@ def _forget_if_begun_anew(tables: Tables, run: Run, launch: msg.Launch | None) -
 
     The next node that shows an elastic command makes the others warm up after all.
     """
-    if launch is None or run.live is not None or not _is_elastic(run, launch):
+    if launch is None or not _is_elastic(run, launch):
         return
     is_familiar = any(launch.arguments == known.arguments for known in run.elastic_launches)
-    if not is_familiar and not any(map(_may_have_state, run.members.values())):
+    if not is_familiar and not any(_may_have_state(run, one) for one in run.members.values()):
         run.elastic_launches = ()
         tables.save("run", run.id)
 
 
-def _may_have_state(member: Member) -> bool:
+def _may_have_state(run: Run, member: Member) -> bool:
     """A server that has lost its own state knows only that the node was in a world."""
-    join = member.join
-    return member.has_state or (join is not None and member.warm and join.last is not None)
+    if member.session.id in run.saving:  # Its workers have left the loop for good.
+        return False
+    join, is_in_world = member.join, run.live is not None and member.session.id in run.live.rank_of
+    was_in_world = join is not None and member.warm and join.last is not None
+    return member.has_state or is_in_world or was_in_world
 
 
 def _learn(tables: Tables, run: Run, found: Iterable[msg.Launch]) -> None:

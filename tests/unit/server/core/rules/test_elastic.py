@@ -121,6 +121,21 @@ def test_other_arguments_warm_up_only_while_a_node_may_have_the_state(lab: Lab, 
     assert (new.code is ErrorCode.WARM_UP_FIRST) == (other in ("trains", "waits"))
 
 
+@pytest.mark.parametrize("other", ["has left", "saves too", "trains"])
+def test_other_arguments_do_not_warm_up_for_a_state_that_is_only_saved(
+    lab: Lab, other: str
+) -> None:
+    rules = policy(2)
+    a, b = training(lab, rules, "a", "b")
+    a.ask(msg.Saving(for_ms=60_000))
+    if other == "has left":
+        b.leave("drained")
+    elif other == "saves too":
+        b.ask(msg.Saving(for_ms=60_000))
+    new = lab.node("c", rules=rules).join(workers="stopped", launch=OTHER_ARGUMENTS)
+    assert (new.code is ErrorCode.WARM_UP_FIRST) == (other == "trains")
+
+
 def test_other_arguments_warm_up_after_all_when_the_state_returns(lab: Lab) -> None:
     spare, early, holder, late = lab.nodes(*"abcd", rules=policy(5))
     join(spare)
