@@ -54,7 +54,7 @@ def adopt_buffer_types(
     modules: list[torch.nn.Module], kind: BufferKind, wanted: list[dict[str, torch.dtype]]
 ) -> None:
     """A forward pass may replace `tensor(0)` with a float. `load_state_dict` would round that."""
-    for module, types in pairs(modules, wanted):
+    for module, types in pairs(modules, wanted, "modules"):
         for name, one in kind(module).items():
             if types.get(name, one.dtype) != one.dtype:
                 module._buffers[name] = one.to(types[name])

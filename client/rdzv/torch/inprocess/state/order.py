@@ -49,8 +49,8 @@ def paths_and_children(models: list[Module]) -> WeakKeyDictionary[Module, tuple[
 class NamedList(Generic[T]):
     """Changes a list of `items` in place. `find` lists those that the models have now."""
 
-    def __init__(self, items: list[T], find: Callable[[], list[tuple[str, T]]]) -> None:
-        self._items, self._find = items, find
+    def __init__(self, what: str, items: list[T], find: Callable[[], list[tuple[str, T]]]) -> None:
+        self._what, self._items, self._find = what, items, find
         self._known = self._names(find())
 
     def _names(self, found: list[tuple[str, T]]) -> list[str]:
@@ -65,7 +65,7 @@ class NamedList(Generic[T]):
         """
         found = self._find()
         now, names = dict(found), self._names(found)
-        for at, (name, one) in enumerate(pairs(self._known, self._items)):
+        for at, (name, one) in enumerate(zip(self._known, self._items, strict=True)):
             if names[at] or one in in_use or is_sharded(one):
                 self._known[at] = names[at] or name
             else:
@@ -78,7 +78,7 @@ class NamedList(Generic[T]):
         Those that it has under other names fill the gaps.
         """
         places: defaultdict[str, deque[int]] = defaultdict(deque)
-        for at, (name, _) in enumerate(pairs(self._known, wanted)):
+        for at, (name, _) in enumerate(pairs(self._known, wanted, self._what)):
             places[name].append(at)
         matched = [places[name].popleft() if places[name] else None for name in wanted]
         others = iter(sorted(at for left in places.values() for at in left))

@@ -50,6 +50,8 @@ HIDDEN_SHARDS = {"FullyShardedDataParallel", "ZeroRedundancyOptimizer", "DeepSpe
 PASSES_ON = "AcceleratedOptimizer"
 """Accelerate's wrapper has no state of its own, and never changes a weight itself."""
 
+OTHERS = "schedulers, scalers and other objects with a state dict"
+
 STATISTICS = {"running_mean", "running_var", "num_batches_tracked"}
 """A batch norm updates these with the data of its own rank."""
 
@@ -141,8 +143,10 @@ class Parts:
         self.wrappers = [one for one in inner if isinstance(one, DistributedDataParallel)]
         self.parameters = [one for module in self.modules for one in module.parameters()]
         self.as_passed = paths_and_children(self.modules)
-        self._named_modules = NamedList(inner, partial(named_modules, self.modules))
-        self._named_parameters = NamedList(self.parameters, partial(named_parameters, self.modules))
+        self._named_modules = NamedList("modules", inner, partial(named_modules, self.modules))
+        self._named_parameters = NamedList(
+            "parameters", self.parameters, partial(named_parameters, self.modules)
+        )
         self.freezing = Freezing(self.parameters, self.optimizers)
         reduced = {one for wrapper in self.wrappers for one in reduced_by(wrapper)}
         self.freezing.reduced = {at for at, one in enumerate(self.parameters) if one in reduced}
@@ -327,15 +331,16 @@ class Parts:
         set_modes(self.all_modules, modes)  # This may change weights, so it comes first.
         for optimizer in self.optimizers:  # This makes room.
             optimizer.state.clear()
-        for one, packed in pairs([*self.modules, *self.optimizers, *self._outer], states):
+        own = [*self.modules, *self.optimizers, *self._outer]
+        for one, packed in pairs(own, states, "models and optimizers"):
             copies = isinstance(one, torch.nn.Module)
             state = unpack(packed, self.examples, to_gpu=not copies)
             with keeping_groups():
                 (load_module if copies else load_optimizer)(one, state)
         self.freezing.brief, self.freezing.reduced = set(brief), set(reduced)
-        for one, flag in pairs(self.weights(), trains):
+        for one, flag in pairs(self.weights(), trains, "parameters"):
             one.requires_grad_(flag)  # DDP needs the same frozen layers on all ranks.
-        for one, value in pairs(self._loose(), loose):
+        for one, value in pairs(self._loose(), loose, "trained tensors outside the models"):
             one.detach().copy_(value)
 
     def _adopt_layouts(
@@ -363,7 +368,7 @@ class Parts:
                 "or has them in another order, so its state would reach the wrong ones. Build the "
                 "same groups in every process. If they come from a set, sort it by name"
             )
-        for group, wanted in pairs(self.param_groups(), places):
+        for group, wanted in pairs(self.param_groups(), places, "parameter groups"):
             group["params"][:] = [self.parameters[at] for at in wanted]
 
     def load_rest(self, values: list[Packed], *, as_built: bool = False) -> None:
@@ -372,7 +377,7 @@ class Parts:
         self._settings.load(settings)
         self.gradients.clear(unpack(gradients, {}, to_gpu=False))
         # An object comes before the dicts if they refer to it. Otherwise it may refer to them.
-        objects = dict(enumerate(pairs(self.objects, states)))
+        objects = dict(enumerate(pairs(self.objects, states, OTHERS)))
         for number in sorted({path[1] for path in targets(dicts) if path[0] == "objects"}):
             self._load_object(*objects.pop(number), as_built=as_built)
         self._dicts.load(dicts, self._others)
@@ -385,7 +390,7 @@ class Parts:
 
     def differences(self, values: list[Packed]) -> int:
         """Return a bit for each object whose state is not the one in these values of `rest`."""
-        objects = enumerate(pairs(self.objects, values[3:]))
+        objects = enumerate(pairs(self.objects, values[3:], OTHERS))
         return sum({_bit(at) for at, (one, sent) in objects if not is_equal(read_state(one), sent)})
 
     def note_differences(self, bits: int) -> None:
@@ -472,9 +477,10 @@ def _has_optimizer(state: object) -> bool:
 
 def set_modes(modules: list[torch.nn.Module], modes: list[bool]) -> None:
     """Use `train`, since a module may do more in it. loralib merges its weights there."""
-    for module, training in pairs(modules, modes):  # A parent comes before its children.
+    both = pairs(modules, modes, "modules")
+    for module, training in both:  # A parent comes before its children.
         if module.training != training:
             with contextlib.suppress(TypeError):  # An agent's own `train` may take no mode.
                 module.train(training)
-    for module, training in pairs(modules, modes):
+    for module, training in both:
         module.training = training

@@ -55,7 +55,7 @@ def keeping_groups() -> Iterator[None]:
     def fill(optimizer: Any, loaded: dict[str, Any]) -> None:
         own, loaded = vars(optimizer), dict(loaded)
         if "param_groups" in own and "param_groups" in loaded:
-            for group, new in pairs(own["param_groups"], loaded.pop("param_groups")):
+            for group, new in pairs(own["param_groups"], loaded.pop("param_groups"), "groups"):
                 group.update(new)
         if "state" in own and "state" in loaded and own["state"] is not loaded["state"]:
             own["state"].clear()
@@ -176,15 +176,16 @@ def _load_tensors(one: Any, packed: Packed, mine: set[int]) -> Packed:
     """
     saved = [tensor.clone() if tensor.data_ptr() in mine else tensor for tensor in packed.tensors]
     for tensors in (packed.tensors, saved):
+        both = zip(tensors, saved, strict=True)
         state = unpack(Packed(packed.tree, tensors), {}, to_gpu=True)
         _keep_classes(state, state_of(one))
         try:
             one.load_state_dict(state)
         except RuntimeError:
-            if all(a is b for a, b in pairs(tensors, saved)):
+            if all(a is b for a, b in both):
                 raise
             continue
-        if all(a is b or torch.equal(bytes_of(a), bytes_of(b)) for a, b in pairs(tensors, saved)):
+        if all(a is b or torch.equal(bytes_of(a), bytes_of(b)) for a, b in both):
             break
     return Packed(packed.tree, tensors)
 
@@ -209,7 +210,11 @@ def read_state(one: Any) -> Packed:
     return pack(state_of(one), type(one).__name__)
 
 
-def pairs(mine: list[Any], theirs: list[Any]) -> list[tuple[Any, Any]]:
+def pairs(mine: list[Any], theirs: list[Any], what: str) -> list[tuple[Any, Any]]:
     if len(mine) != len(theirs):
-        raise ValueError("this rank passed other objects to elastic() than the running ranks did")
+        raise ValueError(
+            f"this rank passed other objects to elastic() than the running ranks did: the number "
+            f"of {what} is {len(mine)} here, and {len(theirs)} there. Give all nodes the same "
+            "script and model settings"
+        )
     return list(zip(mine, theirs, strict=True))

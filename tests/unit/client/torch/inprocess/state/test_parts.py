@@ -16,7 +16,7 @@ import torch.distributed as dist
 from rdzv.torch import elastic
 from rdzv.torch.inprocess.patches.wrapping import AROUND_DDP, watching
 from rdzv.torch.inprocess.state.heap import instances
-from rdzv.torch.inprocess.state.parts import Parts
+from rdzv.torch.inprocess.state.parts import Capture, Parts
 from rdzv.torch.inprocess.state.state_dicts import load_module
 from rdzv.torch.inprocess.worker.release import release_old_world
 from tests.unit.client.torch.inprocess.alone import init_alone
@@ -353,6 +353,27 @@ def test_s39_an_optimizer_whose_parameters_cannot_be_matched_is_refused(
     sent = grouped(groups, *torch.ones(loose, 1)).capture().weights
     with pytest.raises(ValueError, match="in another order"):
         grouped([[0, 1], [2]], *torch.ones(loose, 1)).load_weights(sent)
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        ({"layers": 2}, "modules is 3 here, and 2 there"),
+        ({"bias": False}, "parameters is 1 here, and 2 there"),
+        ({"others": 1}, "other objects with a state dict is 1 here, and 0 there"),
+    ],
+)
+def test_a_newcomer_with_other_objects_is_told_which(change: dict[str, Any], text: str) -> None:
+    def build(layers: int = 1, bias: bool = True, others: int = 0) -> Parts:
+        model = torch.nn.Sequential(*(torch.nn.Linear(1, 1, bias) for _ in range(layers)))
+        return Parts([model, torch.optim.SGD(model.parameters()), *[Average()] * others])
+
+    def receive(parts: Parts, sent: Capture) -> None:
+        parts.load_weights(sent.weights)
+        parts.load_rest(sent.rest)
+
+    with pytest.raises(ValueError, match=text):
+        receive(build(**change), build().capture())
 
 
 def test_the_search_for_objects_holds_no_tuple_that_is_being_filled(
