@@ -290,10 +290,12 @@ def hurry_absent(tables: Tables, run: Run) -> None:
     for session in sessions:
         if not session.suspect:
             continue
-        if session.member or leases.expires_at(tables, session) > tables.t + CLOSED_S:
-            session.recover_until = until = tables.t + min(session.lease_s, CLOSED_S)
-            session.stored_again_at = min(session.stored_again_at, until - session.lease_s)
-            leases.arm(tables, session)
+        until = tables.t + min(session.lease_s, CLOSED_S)
+        if session.member is None:
+            until = min(until, leases.expires_at(tables, session))
+        session.recover_until = until  # With this, a burst of losses cannot extend the wait.
+        session.stored_again_at = min(session.stored_again_at, until - session.lease_s)
+        leases.arm(tables, session)
 
 
 def supersede(tables: Tables, session: Session) -> None:

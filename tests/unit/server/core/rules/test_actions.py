@@ -77,6 +77,7 @@ def test_closing_a_run_frees_the_places_of_nodes_that_were_cut_for_not_reading(l
     *cut, _ = lab.nodes(*"abcdef", "connected", rules=policy(9), lease_s=3_600)
     for node in cut:
         lab.handle(Unread(node.join().wire.conn))
+    lab.handle(Unread(lab.node("never joined", lease_s=3_600).wire.conn))
     lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
     lab.advance(16)
     assert [one.node_id for one in lab.core.tables.sessions.values()] == ["connected"]
