@@ -244,7 +244,7 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     node: OptionalName = ""
     """The node that caused the change."""
     pause: bool = False
-    """The run is elastic, so its workers paused instead of restarting."""
+    """The run is elastic, and at least one node's workers paused instead of restarting."""
     noticed_ms: Ms = 0
     """From the last sign of life of a lost node until `at_ms`."""
     gathered_ms: Ms | None = None
@@ -310,7 +310,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     similar: list[Text] = []
     """A sentence about each run that looks like another part of this job."""
     recent_restarts: Count = 0
-    """Unplanned restarts in the last ten minutes of the job."""
+    """Unplanned restarts in the job's last ten minutes, and pauses that waited for new workers."""
 
 
 class RunStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -177,7 +177,10 @@ def _left_ms(tables: Tables, run: Run) -> int | None:
 
 
 def _recent_restarts(tables: Tables, run_id: str) -> int:
-    """Count the unplanned restarts in the job's last minutes."""
+    """Count the unplanned restarts in the job's last minutes.
+
+    A pause costs as much if it has to wait for a node's new workers.
+    """
     history, current = tables.histories.of_run.get(run_id), tables.histories.current(run_id)
     if history is None or current is None:
         return 0
@@ -185,4 +188,5 @@ def _recent_restarts(tables: Tables, run_id: str) -> int:
     newest = islice(reversed(history.entries.values()), RECENT_MAX)
     recent = takewhile(lambda entry: entry.event != "start" and entry.at_ms >= from_ms, newest)
     planned = (Reason.NODES_ADDED.code, Reason.NODE_LEFT.code, Reason.NODE_DRAINED.code)
-    return sum(e.event == "restart" and not e.pause and e.code not in planned for e in recent)
+    unplanned = (one for one in recent if one.event == "restart" and one.code not in planned)
+    return sum(not one.pause or one.held_by == "arriving" for one in unplanned)

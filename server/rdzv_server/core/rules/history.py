@@ -156,6 +156,7 @@ def formed(tables: Tables, run: Run, generation: Generation, members: Sequence[M
     if entry is None:
         return
     gathered_ms = _since(tables, entry.at_ms)
+    is_pause = entry.pause and generation.elastic and any(map(_kept_its_workers, members))
     members = [*members, *(m for m in run.joins.values() if m.drain and m.seat is not None)]
     joined_at = [member.join.since for member in members if member.join is not None]
     last_at = max(joined_at)
@@ -165,7 +166,7 @@ def formed(tables: Tables, run: Run, generation: Generation, members: Sequence[M
     median_at = sorted(joined_at)[(len(joined_at) - 1) // 2]
     entry = replace(
         entry,
-        pause=entry.pause and generation.elastic,
+        pause=is_pause,
         gathered_ms=gathered_ms,
         held_by=held_by,
         last_node=last_node,
@@ -179,6 +180,10 @@ def formed(tables: Tables, run: Run, generation: Generation, members: Sequence[M
         if not generation.launches and not entry.pause:  # Library clients start no workers.
             _observe(tables, total=entry.noticed_ms + gathered_ms)
     _write(tables, run.id, entry)
+
+
+def _kept_its_workers(member: Member) -> bool:
+    return member.join is not None and member.join.last is not None and not member.join.warmed_up
 
 
 def _held_by(tables: Tables, run: Run, last: Member, last_at: float) -> tuple[str, str]:

@@ -266,6 +266,43 @@ def test_the_history_blames_the_cause_and_not_the_first_to_notice(
     assert (entry.code, entry.node, entry.pause, entry.workers_up_ms) == (code, node, True, 100)
 
 
+@pytest.mark.parametrize(
+    ("crashing", "is_pause", "restarts"), [("ab", False, 3), ("b", True, 3), ("", True, 0)]
+)
+def test_an_elastic_job_that_keeps_waiting_for_crashed_workers_restarts_often(
+    lab: Lab, crashing: str, is_pause: bool, restarts: int
+) -> None:
+    nodes = dict(zip("ab", training(lab, policy(2), "a", "b"), strict=True))
+    for _ in range(3):
+        for name, node in nodes.items():
+            join(node, workers="starting" if name in crashing else "ready")
+        lab.advance(1)
+        join(*(nodes[name] for name in crashing))
+        for node in nodes.values():
+            node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+    found = some(lab.status().diagnosis)
+    assert (some(found.change).pause, found.recent_restarts) == (is_pause, restarts)
+    assert (found.code == "RestartsOften") == bool(restarts)
+
+
+def test_a_spare_that_takes_over_without_the_state_is_a_restart(lab: Lab) -> None:
+    (only,) = training(lab, policy(1), "a")
+    join(spare := lab.node("spare", rules=policy(1)))
+    only.leave("failed")
+    assert spare.joined
+    assert not some(some(lab.status().diagnosis).change).pause
+
+
+def test_a_crash_that_the_others_do_not_wait_for_is_no_restart(lab: Lab) -> None:
+    a, b = training(lab, policy(1, 2), "a", "b")
+    join(b, workers="starting")
+    join(a)
+    lab.advance(1)
+    join(b, a)
+    assert b.joined
+    assert not some(lab.status().diagnosis).recent_restarts
+
+
 def test_a_runs_grace_is_limited_by_the_lease(lab: Lab) -> None:
     rules = msg.Policy(min_nodes=2, max_nodes=2, reconnect_grace_ms=10**9)
     a, b = lab.world("a", "b", rules=rules)
