@@ -39,6 +39,7 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
             generations.count_flap(tables, run, member)
         if join is not None and join.workers == "stopped":
             _forget_without_witness(tables, run)
+            _recall_if_back(tables, run)
             _forget_if_begun_anew(tables, run, join.launch)
         _ask_to_warm_up(tables, run, member)
 
@@ -85,9 +86,22 @@ def _forget_if_begun_anew(tables: Tables, run: Run, launch: msg.Launch | None) -
     if launch is None or not _is_elastic(run, launch):
         return
     is_familiar = any(launch.arguments == known.arguments for known in run.elastic_launches)
-    if not is_familiar and not any(_may_have_state(run, one) for one in run.members.values()):
+    if not is_familiar and not _state_may_be_here(tables, run):
         run.elastic_launches = ()
         tables.save("run", run.id)
+
+
+def _recall_if_back(tables: Tables, run: Run) -> None:
+    """The nodes of the live world may have been away only for a moment."""
+    live = run.live
+    if live and live.elastic and not run.elastic_launches and _state_may_be_here(tables, run):
+        _learn(tables, run, live.launches)
+
+
+def _state_may_be_here(tables: Tables, run: Run) -> bool:
+    """A node that seems dead does not count. If it is not, its next join shows its command."""
+    here = (m for m in run.members.values() if m.join or not m.session.may_be_dead(tables.t))
+    return any(_may_have_state(run, member) for member in here)
 
 
 def _may_have_state(run: Run, member: Member) -> bool:

@@ -136,6 +136,37 @@ def test_other_arguments_do_not_warm_up_for_a_state_that_is_only_saved(
     assert (new.code is ErrorCode.WARM_UP_FIRST) == (other == "trains")
 
 
+def test_other_arguments_run_as_a_job_after_the_server_was_stopped_with_the_last(lab: Lab) -> None:
+    training(lab, policy(2), "a", "b")
+    lab.restart()
+    new = lab.nodes("c", "d", rules=policy(2))
+    for node in new:
+        node.join(workers="stopped", launch=OTHER_ARGUMENTS)
+    assert [node.code for node in new] == [None, None]
+
+
+@pytest.mark.parametrize("then", ["it joins", "a spare comes", "it had joined"])
+def test_other_arguments_warm_up_if_the_state_was_only_away(lab: Lab, then: str) -> None:
+    a, b = lab.nodes("a", "b", rules=policy(2, 4))
+    join(a, b)
+    beat_all(lab, [a, b], 3)
+    for node in (a, b):
+        node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+    if then == "it had joined":
+        b.leave("drained")
+        join(a)
+    else:
+        b.lose()
+    a.lose()
+    new = lab.node("c", rules=policy(2, 4)).join(workers="stopped", launch=OTHER_ARGUMENTS)
+    a.resume()
+    if then == "it joins":
+        join(a)
+    elif then == "a spare comes":
+        join(lab.node("spare", rules=policy(2, 4)), workers="stopped")
+    assert new.code is ErrorCode.WARM_UP_FIRST
+
+
 def test_other_arguments_warm_up_after_all_when_the_state_returns(lab: Lab) -> None:
     spare, early, holder, late = lab.nodes(*"abcd", rules=policy(5))
     join(spare)
