@@ -109,8 +109,9 @@ def _of_program(program: str, words: list[str]) -> Command:
                 top = module.partition(".")[0]
                 local = os.path.isdir(top) or os.path.isfile(f"{top}.py")
                 name = os.path.abspath(module) if local else module
-                # Another interpreter has other packages.
-                file = _module_file(module) if program == sys.executable else ""
+                file = _module_file(module)
+                if program != sys.executable and not (local and os.path.isfile(file)):
+                    file = ""  # Another interpreter has other packages.
                 return Command(name, arguments, file=file)
             case [script, *arguments] if not script.startswith("-"):
                 return _of_script(script, arguments)

@@ -99,6 +99,16 @@ def test_a_module_of_the_working_folder_is_known_by_that_folder(
     assert of_entrypoint("python", ["-u", "-m", "pkg.train"]).script == str(tmp_path / "pkg.train")
 
 
+def test_another_interpreter_finds_the_same_module_only_in_the_working_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "pkg").mkdir()
+    (script := tmp_path / "pkg" / "train.py").touch()
+    modules = "pkg.train", "pkg.other", "json.tool"
+    assert [of_entrypoint("python", ["-m", one]).file for one in modules] == [str(script), "", ""]
+
+
 @pytest.mark.parametrize("program", ["python", "sh"])
 def test_inline_code_is_an_argument_because_it_may_hold_secrets(program: str) -> None:
     command = of_entrypoint(program, ["-c", "login hunter2"])
