@@ -48,6 +48,10 @@ class Reason(enum.Enum):
         "Workers were started, but have not connected to their store in `init_process_group`.",
         "Look at what these workers are doing, rank 0 first: the others cannot connect before it.",
     )
+    WORKERS_LOADING = (
+        "Elastic workers have their ranks, but are still connecting or loading the training state.",
+        "Look at what these workers are doing. One rank that hangs in `load` holds up all others.",
+    )
     NEWCOMERS_CONNECTING = (
         "An elastic run pauses until its new nodes have connected to the others and got the state.",
         "If the state is small and no worker is busy, check the new nodes' firewall and interface.",

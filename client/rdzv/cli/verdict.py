@@ -37,6 +37,7 @@ _ENDS = {
 }
 _LIVE = {
     Reason.WORKERS_STARTING: "starting",
+    Reason.WORKERS_LOADING: "starting",
     Reason.NEWCOMERS_CONNECTING: "paused",
     Reason.WORLDS_FAIL: "stuck",
     Reason.MASTER_UNREACHABLE: "stuck",
@@ -45,6 +46,12 @@ _LIVE = {
 }
 _CHANGING = (Reason.STOPPING_WORKERS.code, Reason.SERVER_READ_ONLY.code)
 _CAUSES: dict[Reason | None, str] = {
+    Reason.WARMING_UP: "the workers of {late} are still starting",
+    Reason.NODE_DISCONNECTED: "{late} lost the connection to the server",
+    Reason.WORKERS_STARTING: "the workers of {late} have not reached init_process_group",
+    Reason.WORKERS_LOADING: "the workers of {late} are still connecting or loading their state",
+    Reason.NEWCOMERS_CONNECTING: "it waits for the new {late} to connect and get the state",
+    Reason.MASTER_UNREACHABLE: "{late} cannot reach MASTER_ADDR",
     Reason.WORLDS_FAIL: "its workers fail again and again to connect to each other",
     Reason.COLLECTIVES_FAIL: "its collectives have failed twice in a row, and may hang again",
     Reason.SERVER_READ_ONLY: "the server cannot store its state",
@@ -172,16 +179,6 @@ def _cause(run: msg.RunStatus, reason: Reason | None) -> str:
             return (
                 f"{late} {'is still stopping its' if one else 'are still stopping their'} workers"
             )
-        case Reason.WARMING_UP:
-            return f"the workers of {late} are still starting"
-        case Reason.NODE_DISCONNECTED:
-            return f"{late} lost the connection to the server"
-        case Reason.WORKERS_STARTING:
-            return f"the workers of {late} have not reached init_process_group"
-        case Reason.NEWCOMERS_CONNECTING:
-            return f"it waits for the new {late} to connect and get the state"
-        case Reason.MASTER_UNREACHABLE:
-            return f"{late} cannot reach MASTER_ADDR"
         case Reason.RESTARTS_OFTEN if found.change is not None:
             last = history.headline(found.change)
             return f"{found.recent_restarts} restarts in 10 min, last: {last}"
@@ -191,7 +188,7 @@ def _cause(run: msg.RunStatus, reason: Reason | None) -> str:
             named = f"missing {missing}" if missing else refused and f"refused {refused}"
             return named or _UNNAMED.get(reason, "")
         case _:
-            return _CAUSES.get(reason) or history.plain(run.reason)
+            return _CAUSES.get(reason, "").format(late=late) or history.plain(run.reason)
 
 
 def _sentence(run: msg.RunStatus, reason: Reason | None, nodes: str, cause: str) -> str:
@@ -222,6 +219,7 @@ def _late_state(run: msg.RunStatus, reason: Reason | None) -> str:
         Reason.NODE_DISCONNECTED: "disconnected",
         Reason.WARMING_UP: "warming",
         Reason.WORKERS_STARTING: "starting",
+        Reason.WORKERS_LOADING: "starting",
         Reason.NEWCOMERS_CONNECTING: "starting",
         Reason.MASTER_UNREACHABLE: "cut off",
         None: "late",

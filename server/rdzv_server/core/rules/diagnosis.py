@@ -127,10 +127,10 @@ def _while_live(
     held = run.flaps.holds(tables.t) and launches.has_room(run, live)
     if recent_restarts >= RESTARTS_OFTEN:  # A hold begins after that many too.
         return Reason.NEWCOMERS_HELD if held and run.joins else Reason.RESTARTS_OFTEN, []
-    if not live.finished and not live.elastic and tables.t - live.formed_at < STARTING_S:
-        watched = live.starting & live.worker_pids.keys()
+    if not live.finished and tables.t - live.formed_at < STARTING_S:
+        watched = live.starting if live.elastic else live.starting & live.worker_pids.keys()
         if names := [label(member) for member in working if member.session.id in watched]:
-            return Reason.WORKERS_STARTING, names
+            return Reason.WORKERS_LOADING if live.elastic else Reason.WORKERS_STARTING, names
     return Reason.NEWCOMERS_HELD if held else Reason.RUNNING, []
 
 

@@ -149,7 +149,7 @@ def test_an_elastic_run_whose_worlds_never_come_up_is_not_running(lab: Lab) -> N
         node.join(workers="ready")
         codes.append(found(lab).code)
     node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
-    assert [*codes, found(lab).code] == ["Running", "WorldsFail", "WorldsFail", "Running"]
+    assert [*codes, found(lab).code] == ["WorkersLoading", "WorldsFail", "WorldsFail", "Running"]
 
 
 def test_a_long_wait_for_the_network_is_no_sign_that_the_next_world_hangs(lab: Lab) -> None:

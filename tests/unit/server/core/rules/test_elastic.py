@@ -316,6 +316,17 @@ def test_an_elastic_job_that_keeps_waiting_for_crashed_workers_restarts_often(
     assert (found.code == "RestartsOften") == bool(restarts)
 
 
+def test_an_elastic_world_is_not_running_until_all_have_loaded_their_state(lab: Lab) -> None:
+    a, b = lab.nodes("a", "b", rules=policy(2))
+    join(a, b)
+    a.ask(msg.WorkersUp(fence=a.live_fence(), elastic=True))
+    b.ask(msg.WorkersUp(fence=b.live_fence()))  # It has only reached its store.
+    found = some(lab.status().diagnosis)
+    assert (found.code, found.late) == ("WorkersLoading", ["b"])
+    b.ask(msg.WorkersUp(fence=b.live_fence(), elastic=True))
+    assert some(lab.status().diagnosis).code == "Running"
+
+
 def test_a_spare_that_takes_over_without_the_state_is_a_restart(lab: Lab) -> None:
     (only,) = training(lab, policy(1), "a")
     join(spare := lab.node("spare", rules=policy(1)))
