@@ -58,6 +58,8 @@ class Verifiers:
         self._on_stuck = on_stuck
         self._waiting: dict[str, deque[Verify]] = {}
         self._busy: dict[str, asyncio.TimerHandle] = {}
+        self._strangers: set[str] = set()
+        """Those of the busy addresses. Known ones that are always busy must not keep them out."""
         self._trusted_from: OrderedDict[str, float] = OrderedDict()
         """The addresses that have got in. A costly chain puts their time off."""
         self.stuck: set[str] = set()
@@ -81,8 +83,10 @@ class Verifiers:
         loop = asyncio.get_running_loop()
         for host in [one for one in self._waiting if one not in self._busy]:
             trusted = self._trusted_from.get(host, math.inf) <= loop.time()
-            if len(self._busy) < VERIFIERS * (2 if trusted else 1):
+            if len(self._busy) < 2 * VERIFIERS and (trusted or len(self._strangers) < VERIFIERS):
                 line = self._waiting.pop(host)
+                if not trusted:
+                    self._strangers.add(host)
                 self._busy[host] = loop.call_later(STUCK_S, self._takes_long, host)
                 line.popleft()().add_done_callback(partial(self._done, host))
                 if line:
@@ -94,6 +98,7 @@ class Verifiers:
 
     def _done(self, host: str, work: "asyncio.Future[None]") -> None:
         self._busy.pop(host).cancel()
+        self._strangers.discard(host)
         self.stuck.discard(host)
         if work.exception() is None:
             self._trusted_from.setdefault(host, -math.inf)

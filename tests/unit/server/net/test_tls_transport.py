@@ -298,6 +298,28 @@ async def test_a_costly_chain_costs_an_address_its_reserved_threads(
     assert list(started)[VERIFIERS:] == ["honest"]
 
 
+async def test_known_addresses_that_are_always_busy_keep_no_stranger_out() -> None:
+    verifiers, running = Verifiers(), dict[str, asyncio.Future[None]]()
+
+    def add(host: str) -> None:
+        work = asyncio.get_running_loop().create_future()
+        verifiers.add(host, lambda: running.setdefault(host, work))
+
+    async def finish(host: str) -> None:
+        running.pop(host).set_result(None)
+        await until(lambda: host not in verifiers._busy)
+
+    known = [str(number) for number in range(2 * VERIFIERS)]
+    for host in known:
+        add(host)
+        await finish(host)
+    for host in (*known, *known, "stranger"):
+        add(host)
+    assert list(running) == known
+    await finish("0")
+    assert list(running) == [*known[1:], "stranger"]
+
+
 async def test_a_costly_chain_does_not_make_a_stranger_known(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
