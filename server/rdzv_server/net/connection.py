@@ -38,7 +38,7 @@ from rdzv_server.net.backlog import (
 )
 from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Pace, TokenBucket
 from rdzv_server.net.postponed import Postponed
-from rdzv_server.net.stream import FrameStream, Stream
+from rdzv_server.net.stream import FrameStream, Stream, discard
 
 if TYPE_CHECKING:
     from rdzv_server.net.standby import Redirector
@@ -151,6 +151,7 @@ class Connection(FrameStream):
 
     def data_received(self, data: bytes) -> None:
         if self._ignoring_input:
+            discard(self._transport, data)
             return
         if not self._open:
             data = self._read_preamble(data)
@@ -161,11 +162,7 @@ class Connection(FrameStream):
             self._host.admission.queued(self, True)
         if self._input_bytes or self.postponed is not None or len(self._frames):
             self._recount_input()
-        if (
-            self.postponed is not None
-            and self.postponed.full
-            and not (self._paused or self._ignoring_input)
-        ):
+        if self.postponed is not None and self.postponed.full and self._source():
             self._pause(PAUSE_S)
 
     def resume(self) -> None:

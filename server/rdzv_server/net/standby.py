@@ -36,7 +36,7 @@ from rdzv_server.net.accept import Abortable, Acceptor, Reporter
 from rdzv_server.net.admission import Admission
 from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, TokenBook, holder
 from rdzv_server.net.listen import host_of, shown
-from rdzv_server.net.stream import CLOSE_S
+from rdzv_server.net.stream import CLOSE_S, discard
 from rdzv_server.storage.base import FOREIGN_MEMBER, Lead, Stored
 
 if TYPE_CHECKING:
@@ -261,7 +261,9 @@ class StandbyConnection(Abortable):
 
     def data_received(self, data: bytes) -> None:
         """Read the preamble, the hello and the proof. Anything after them is ignored."""
-        if not self._ignoring_input:
+        if self._ignoring_input:
+            discard(self._transport, data)
+        else:
             self._read(data)
         if self._ignoring_input:  # The connection may linger, and one read can be large.
             self._opening, self._frames = b"", None

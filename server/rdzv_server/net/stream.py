@@ -64,6 +64,15 @@ _DELIVERED = slice(192, 196)
 """The place of `tcpi_delivered` in Linux's `struct tcp_info`, which only ever grows at its end."""
 
 
+def discard(transport: asyncio.Transport | None, data: bytes) -> None:
+    """Drop input that nobody will handle.
+
+    No share pays for it, so a large read is the last. After a small one, a hang-up still shows.
+    """
+    if len(data) > limits.FRAME_BYTES_MAX_HELLO and transport is not None:
+        transport.pause_reading()
+
+
 class Stream(Abortable):
     """The output side of a connection. `conn` is its number, which is never reused."""
 
@@ -405,8 +414,8 @@ class FrameStream(Stream):
         self._paused = False
         if not self._ignoring_input:
             self.feed(b"")
-            if not self._paused and self._transport is not None:
-                self._transport.resume_reading()
+            if source := self._source():
+                source.resume_reading()
 
     def _write_more(self) -> None:
         super()._write_more()

@@ -24,7 +24,7 @@ from rdzv_server.net.backlog import Room
 from rdzv_server.net.connection import Host
 from rdzv_server.net.listen import bind
 from rdzv_server.net.pacing import NO_RUN, UNREAD_BYTES_MAX
-from rdzv_server.net.stream import Stream
+from rdzv_server.net.stream import Stream, discard
 
 SLICE_BYTES = 32 * 1024
 """One step gets this much input. One read can bring eight times as much."""
@@ -75,6 +75,7 @@ class StoreConnection(Stream):
 
     def data_received(self, data: bytes) -> None:
         if self._closing:
+            discard(self._transport, data)
             return
         waited = self._is_waiting  # If so, the loop had already read this.
         if (

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -182,3 +183,16 @@ async def test_a_connection_keeps_no_input_that_it_ignores(
     connection = redirector.protocol()
     connection.data_received(start + b"\xff" * 200_000)
     assert (connection._opening, connection._frames) == (b"", None)
+
+
+async def test_l10_input_behind_the_hello_is_read_only_while_it_is_little(
+    redirector: Redirector,
+) -> None:
+    redirector.set_leaders([("", False)])
+    connection, transport = redirector.protocol(), Mock()
+    connection._transport = transport
+    for data in (HELLO, HELLO):
+        connection.data_received(data)
+    assert not transport.pause_reading.called
+    connection.data_received(bytes(200_000))
+    assert transport.pause_reading.called

@@ -500,6 +500,16 @@ def test_a_connection_that_is_closed_while_it_waits_does_nothing_more(
     assert len(taker.taken) == before
 
 
+def test_l10_a_connection_that_is_refused_in_a_later_turn_is_not_read_again(
+    loop: Loop, taker: Taker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    taker.feed(frames(3 * SLICE))
+    monkeypatch.setattr(taker, "take", lambda _: taker._drop_input())
+    loop.turn()
+    assert taker.looked
+    assert not taker.is_read()
+
+
 def test_t8_frames_before_an_oversized_one_are_handled(taker: Taker) -> None:
     taker.feed(frames(2) + (limits.FRAME_BYTES_MAX_HELLO + 1).to_bytes(4, "big") + frames(1))
     assert numbers(taker) == [0, 1]
