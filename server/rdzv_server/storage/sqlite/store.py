@@ -115,8 +115,8 @@ class Database:
                     continue
             raise StorageError(
                 f"{path} was removed or replaced while the server ran: move it back, or restart "
-                "the server. If only some files are gone, run `rdzv-server --repair` first. "
-                "Either way, all jobs form again",
+                "the server, which says if it needs a repair (without its state, all jobs form "
+                "again)",
                 "lost",
             )
 
