@@ -6,6 +6,7 @@ A node with any other command is never told to do so: an ordinary script would t
 """
 
 from collections.abc import Iterable
+from itertools import chain
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
@@ -39,8 +40,8 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
             generations.count_flap(tables, run, member)
         if join is not None and join.workers == "stopped":
             _forget_without_witness(tables, run)
-            _recall_if_back(tables, run)
-            _forget_if_begun_anew(tables, run, join.launch)
+            if not run.warm_up_in_doubt and _has_other_arguments(run, join.launch):
+                _weigh_other_arguments(tables, run)
         _ask_to_warm_up(tables, run, member)
 
 
@@ -78,30 +79,33 @@ def _forget_without_witness(tables: Tables, run: Run) -> None:
         tables.save("run", run.id)
 
 
-def _forget_if_begun_anew(tables: Tables, run: Run, launch: msg.Launch | None) -> None:
-    """Other arguments, such as `--eval`, may skip the loop. Only a state is worth that risk.
+def settle(tables: Tables, run: Run) -> None:
+    """Decide about nodes with other arguments, once the nodes with the state are back or gone."""
+    if run.warm_up_in_doubt and _weigh_other_arguments(tables, run):
+        for member in list(run.joins.values()):
+            _ask_to_warm_up(tables, run, member)
 
-    The next node that shows an elastic command makes the others warm up after all.
-    """
+
+def _has_other_arguments(run: Run, launch: msg.Launch | None) -> bool:
     if launch is None or not _is_elastic(run, launch):
-        return
-    is_familiar = any(launch.arguments == known.arguments for known in run.elastic_launches)
-    if not is_familiar and not _state_may_be_here(tables, run):
-        run.elastic_launches = ()
+        return False
+    return all(launch.arguments != known.arguments for known in run.elastic_launches)
+
+
+def _weigh_other_arguments(tables: Tables, run: Run) -> bool:
+    """Return True if a node is here that may have the state.
+
+    Other arguments, such as `--eval`, may skip the loop, so only a state is worth their warm-up.
+    Without one, the job begins anew. The next node that shows an elastic command then makes the
+    others warm up after all. While its holders have no connection, the question stays open.
+    """
+    holders = (member for member in run.members.values() if _may_have_state(run, member))
+    if (first := next(holders, None)) is None:
+        run.elastic_launches, run.warm_up_in_doubt = (), False
         tables.save("run", run.id)
-
-
-def _recall_if_back(tables: Tables, run: Run) -> None:
-    """The nodes of the live world may have been away only for a moment."""
-    live = run.live
-    if live and live.elastic and not run.elastic_launches and _state_may_be_here(tables, run):
-        _learn(tables, run, live.launches)
-
-
-def _state_may_be_here(tables: Tables, run: Run) -> bool:
-    """A node that seems dead does not count. If it is not, its next join shows its command."""
-    here = (m for m in run.members.values() if m.join or not m.session.may_be_dead(tables.t))
-    return any(_may_have_state(run, member) for member in here)
+        return False
+    run.warm_up_in_doubt = all(member.session.suspect for member in chain([first], holders))
+    return not run.warm_up_in_doubt
 
 
 def _may_have_state(run: Run, member: Member) -> bool:
@@ -129,6 +133,8 @@ def _learn(tables: Tables, run: Run, found: Iterable[msg.Launch]) -> None:
 def _ask_to_warm_up(tables: Tables, run: Run, member: Member) -> None:
     join = member.join
     if not (join and join.workers == "stopped" and join.launch and run.elastic_launches):
+        return
+    if run.warm_up_in_doubt and _has_other_arguments(run, join.launch):
         return
     # Workers without a script cannot train alone. In a warm-up, their failure disturbs nobody.
     if join.launch.missing or _is_elastic(run, join.launch):

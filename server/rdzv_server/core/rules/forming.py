@@ -10,6 +10,7 @@ from rdzv_proto.limits import REJOIN_S
 from rdzv_proto.messages import Notice, Policy
 from rdzv_server.core.rules import (
     drains,
+    elastic,
     generations,
     history,
     keys,
@@ -58,6 +59,7 @@ _ONLY_FINISHED = (
 def settle(tables: Tables, run: Run) -> None:
     """Do everything that is due for a run, and set its next deadline."""
     _settle_rivals(tables, run)
+    elastic.settle(tables, run)
     ends_at: float | None = None
     if run.forming:
         _refuse_if_too_few_left(tables, run)

@@ -142,28 +142,28 @@ def test_other_arguments_run_as_a_job_after_the_server_was_stopped_with_the_last
     new = lab.nodes("c", "d", rules=policy(2))
     for node in new:
         node.join(workers="stopped", launch=OTHER_ARGUMENTS)
-    assert [node.code for node in new] == [None, None]
+    beat_all(lab, new, 25)
+    assert [node.assignment.elastic for node in new] == [False, False]
 
 
-@pytest.mark.parametrize("then", ["it joins", "a spare comes", "it had joined"])
-def test_other_arguments_warm_up_if_the_state_was_only_away(lab: Lab, then: str) -> None:
-    a, b = lab.nodes("a", "b", rules=policy(2, 4))
-    join(a, b)
-    beat_all(lab, [a, b], 3)
-    for node in (a, b):
-        node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
-    if then == "it had joined":
+@pytest.mark.parametrize("away", ["after a restart", "in its world", "with a join", "silent"])
+def test_other_arguments_warm_up_if_the_state_was_only_away(lab: Lab, away: str) -> None:
+    a, b = training(lab, policy(2), "a", "b")
+    if away == "after a restart":
+        lab.restart()
+    elif away == "silent":
+        beat_all(lab, [lab.node("bystander")], 0.8 * a.session.lease_s)
+    elif away == "with a join":
         b.leave("drained")
         join(a)
+        a.lose()
     else:
+        a.lose()
         b.lose()
-    a.lose()
-    new = lab.node("c", rules=policy(2, 4)).join(workers="stopped", launch=OTHER_ARGUMENTS)
-    a.resume()
-    if then == "it joins":
-        join(a)
-    elif then == "a spare comes":
-        join(lab.node("spare", rules=policy(2, 4)), workers="stopped")
+    new = lab.node("c", rules=policy(2)).join(workers="stopped", launch=OTHER_ARGUMENTS)
+    if away != "silent":
+        assert new.answer is None
+        a.resume()
     assert new.code is ErrorCode.WARM_UP_FIRST
 
 
