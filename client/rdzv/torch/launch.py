@@ -110,7 +110,8 @@ def _of_program(program: str, words: list[str]) -> Command:
                 local = os.path.isdir(top) or os.path.isfile(f"{top}.py")
                 name = os.path.abspath(module) if local else module
                 file = _module_file(module)
-                if program != sys.executable and not (local and os.path.isfile(file)):
+                is_here = os.path.isfile(file) or os.path.isfile(os.path.join(top, "__init__.py"))
+                if program != sys.executable and not (local and is_here):
                     file = ""  # Another interpreter has other packages.
                 return Command(name, arguments, file=file)
             case [script, *arguments] if not script.startswith("-"):

@@ -107,6 +107,8 @@ def test_another_interpreter_finds_the_same_module_only_in_the_working_folder(
     (script := tmp_path / "pkg" / "train.py").touch()
     modules = "pkg.train", "pkg.other", "json.tool"
     assert [of_entrypoint("python", ["-m", one]).file for one in modules] == [str(script), "", ""]
+    (tmp_path / "pkg" / "__init__.py").touch()  # Now it hides any installed package.
+    assert of_entrypoint("python", ["-m", "pkg.other"]).file == "-m pkg.other"
 
 
 @pytest.mark.parametrize("program", ["python", "sh"])
