@@ -73,7 +73,7 @@ class Reason(enum.Enum):
         "If they are different jobs, stop them and give each its own --rdzv-id.",
     )
     RESTARTS_OFTEN = (
-        "The run had at least three unplanned restarts in the last ten minutes.",
+        "In ten minutes, the run had three unplanned restarts, or pauses that awaited new workers.",
         "Look for a node that keeps appearing in the history, and read its log.",
     )
     NEWCOMERS_HELD = (

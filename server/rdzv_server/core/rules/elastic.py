@@ -5,8 +5,7 @@ that command starts its workers first and gets a rank only when they are ready, 
 A node with any other command is never told to do so: an ordinary script would train alone.
 """
 
-from collections.abc import Iterable
-from itertools import chain
+from collections.abc import Iterable, Iterator
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
@@ -20,7 +19,7 @@ from rdzv_server.core.state.tables import Tables
 def note_training(tables: Tables, run: Run, generation: Generation) -> None:
     """Handle a node's report that all workers of its generation are elastic and have the state."""
     generation.trained = generation.shares_state = True
-    if not generation.elastic:
+    if not (generation.elastic and run.elastic_launches):
         generation.elastic = True
         tables.save("end", run.id)
         _learn(tables, run, generation.launches)
@@ -31,6 +30,7 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
     join = member.join
     if join is not None and join.workers == "ready" and join.launch is not None:
         _learn(tables, run, [join.launch])
+        note_return(tables, run, member)
     elif not member.warm:
         member.has_state = False
         history.workers_failed(tables, run, member, reason)
@@ -79,11 +79,18 @@ def _forget_without_witness(tables: Tables, run: Run) -> None:
         tables.save("run", run.id)
 
 
+def note_return(tables: Tables, run: Run, member: Member) -> None:
+    """Let the nodes with other arguments warm up, if they have waited for this one's state."""
+    if run.warm_up_in_doubt and _may_have_state(run, member):
+        run.warm_up_in_doubt = False
+        for waiting in list(run.joins.values()):
+            _ask_to_warm_up(tables, run, waiting)
+
+
 def settle(tables: Tables, run: Run) -> None:
-    """Decide about nodes with other arguments, once the nodes with the state are back or gone."""
-    if run.warm_up_in_doubt and _weigh_other_arguments(tables, run):
-        for member in list(run.joins.values()):
-            _ask_to_warm_up(tables, run, member)
+    """Stop waiting for the holders of the state when the last one has expired."""
+    if run.warm_up_in_doubt and not any(_holders(run)):
+        _forget(tables, run)
 
 
 def _has_other_arguments(run: Run, launch: msg.Launch | None) -> bool:
@@ -92,20 +99,26 @@ def _has_other_arguments(run: Run, launch: msg.Launch | None) -> bool:
     return all(launch.arguments != known.arguments for known in run.elastic_launches)
 
 
-def _weigh_other_arguments(tables: Tables, run: Run) -> bool:
-    """Return True if a node is here that may have the state.
+def _weigh_other_arguments(tables: Tables, run: Run) -> None:
+    """Other arguments, such as `--eval`, may skip the loop. Only a state is worth that risk.
 
-    Other arguments, such as `--eval`, may skip the loop, so only a state is worth their warm-up.
     Without one, the job begins anew. The next node that shows an elastic command then makes the
-    others warm up after all. While its holders have no connection, the question stays open.
+    others warm up after all. If the server has restarted, its job may have been stopped with it.
+    So the question stays open until a holder of the state returns, or all have expired.
     """
-    holders = (member for member in run.members.values() if _may_have_state(run, member))
-    if (first := next(holders, None)) is None:
-        run.elastic_launches, run.warm_up_in_doubt = (), False
-        tables.save("run", run.id)
-        return False
-    run.warm_up_in_doubt = all(member.session.suspect for member in chain([first], holders))
-    return not run.warm_up_in_doubt
+    if any(_holders(run)):
+        run.warm_up_in_doubt = not any(one.session.seen_since_start for one in _holders(run))
+    else:
+        _forget(tables, run)
+
+
+def _forget(tables: Tables, run: Run) -> None:
+    run.elastic_launches, run.warm_up_in_doubt = (), False
+    tables.save("run", run.id)
+
+
+def _holders(run: Run) -> Iterator[Member]:
+    return (member for member in run.members.values() if _may_have_state(run, member))
 
 
 def _may_have_state(run: Run, member: Member) -> bool:

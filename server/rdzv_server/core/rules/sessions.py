@@ -14,6 +14,7 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Fence, HelloAdmin, HelloNode, HelloWorker, Resume, Welcome
 from rdzv_server.core.rules import (
     descriptors,
+    elastic,
     generations,
     keys,
     launches,
@@ -412,6 +413,7 @@ def _attach(tables: Tables, session: Session, connection: ConnectionState, attem
             _forget_address(run, session)
     if was_suspect_since is not None and run is not None and session.member is not None:
         _presence_changed(tables, run, session.member)
+        elastic.note_return(tables, run, session.member)
         tables.report(
             "node_resumed", run=run.id, node=session.node_id, fence=run.fence,
             away_s=round(tables.t - was_suspect_since, 3),

@@ -290,7 +290,7 @@ class Run:
     elastic_launches: tuple[msg.Launch, ...] = ()
     """The launches of the current job whose workers are known to be elastic."""
     warm_up_in_doubt: bool = False
-    """A join has other arguments, and all nodes that may have the state are disconnected."""
+    """A join has other arguments, and no node with the state has returned to this server yet."""
     trained_until: float | None = None
     """The end of the current job's last generation that trained, or of a save after that."""
     saving: dict[int, float] = field(default_factory=dict)

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
@@ -146,25 +147,45 @@ def test_other_arguments_run_as_a_job_after_the_server_was_stopped_with_the_last
     assert [node.assignment.elastic for node in new] == [False, False]
 
 
-@pytest.mark.parametrize("away", ["after a restart", "in its world", "with a join", "silent"])
-def test_other_arguments_warm_up_if_the_state_was_only_away(lab: Lab, away: str) -> None:
+@pytest.mark.parametrize("how", ["resumes", "has a new session"])
+def test_other_arguments_warm_up_when_the_state_returns_to_a_restarted_server(
+    lab: Lab, how: str
+) -> None:
+    a, _ = training(lab, policy(2), "a", "b")
+    last = a.live_fence()
+    lab.restart()
+    new = lab.node("c", rules=policy(2)).join(workers="stopped", launch=OTHER_ARGUMENTS)
+    assert new.answer is None
+    if how == "resumes":
+        a.resume()
+    else:
+        lab.node("d", rules=policy(2)).join(workers="ready", launch=TRAIN, last=last)
+    assert new.code is ErrorCode.WARM_UP_FIRST
+
+
+@pytest.mark.parametrize("away", ["disconnected", "silent"])
+def test_other_arguments_warm_up_for_a_state_that_may_only_be_cut_off(lab: Lab, away: str) -> None:
     a, b = training(lab, policy(2), "a", "b")
-    if away == "after a restart":
-        lab.restart()
-    elif away == "silent":
-        beat_all(lab, [lab.node("bystander")], 0.8 * a.session.lease_s)
-    elif away == "with a join":
-        b.leave("drained")
-        join(a)
-        a.lose()
+    if away == "silent":
+        lab.advance(0.8 * a.session.lease_s)
     else:
         a.lose()
         b.lose()
     new = lab.node("c", rules=policy(2)).join(workers="stopped", launch=OTHER_ARGUMENTS)
-    if away != "silent":
-        assert new.answer is None
-        a.resume()
     assert new.code is ErrorCode.WARM_UP_FIRST
+
+
+def test_spares_warm_up_again_when_a_job_that_began_anew_trains(lab: Lab) -> None:
+    (only,) = training(lab, policy(1), "a")
+    warm, other, late = lab.nodes("b", "c", "d", rules=policy(1))
+    join(warm)
+    only.ask(msg.Saving(for_ms=60_000))
+    other.join(workers="stopped", launch=replace(OTHER_ARGUMENTS, spare=True))
+    only.ask(msg.Saving(for_ms=0))
+    only.leave("drained")
+    warm.ask(msg.WorkersUp(fence=warm.live_fence(), elastic=True))
+    join(late, workers="stopped")
+    assert other.code is late.code is ErrorCode.WARM_UP_FIRST
 
 
 def test_other_arguments_warm_up_after_all_when_the_state_returns(lab: Lab) -> None:
