@@ -273,7 +273,10 @@ def peer_names(ssl_object: Any) -> tuple[str, ...] | None:
     """
     if ssl_object is None or ssl_object.context.verify_mode is not ssl.CERT_REQUIRED:
         return None
-    found = ssl_object.getpeercert() or {}
+    try:
+        found = ssl_object.getpeercert() or {}
+    except UnicodeDecodeError:  # A CA may sign any bytes. They name no node.
+        return ()
     kinds = ("DNS", "IP Address", "URI")
     names = [value for kind, value in found.get("subjectAltName", ()) if kind in kinds]
     if not names:

@@ -417,3 +417,9 @@ def test_a_client_without_tls_is_named_as_that(files: Files) -> None:
     incoming.write(PREAMBLE)
     with pytest.raises(ssl.SSLError, match="does not speak TLS"):
         server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
+
+
+def test_a_certificate_whose_names_are_no_text_names_no_node() -> None:
+    end = Mock(context=Mock(verify_mode=ssl.CERT_REQUIRED))
+    end.getpeercert.side_effect = lambda: b"\xff".decode()
+    assert tls.peer_names(end) == ()
