@@ -293,21 +293,21 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]] | None:
         return []
     if has_room(run, generation):
         return []
-    foreign = [
+    foreign = (
         (member, launch)
         for member in run.joins.values()
         if member.join and (launch := member.join.launch) and not launch.spare
         if not any(_possibly_same(launch, other) for other in generation.launches)
         if member.join.last is None or not _was_replaced(member, launch, generation)
-    ]
-    if not foreign:
+    )
+    if (first := next(foreign, None)) is None:  # Thousands may wait for the next check.
         return []
     working = (m for m in run.members.values() if m.seat is not None and not m.finished)
     if any(member.session.may_be_dead(tables.t) for member in working):
         return None
     advice = f"{_OWN_ID} If this node is a spare of that job, add --rdzv-conf=spare=yes."
     refused = []
-    for member, launch in foreign:
+    for member, launch in [first, *foreign]:
         text = _report(tables, run, member.session, launch, generation.launches[0])
         text += ", and the run is full"
         refused.append((member, Refused(ErrorCode.POLICY_MISMATCH, text, advice)))
