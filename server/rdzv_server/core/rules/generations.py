@@ -63,7 +63,7 @@ def form(tables: Tables, run: Run, chosen: Sequence[Candidate], reason: str) -> 
     run.beyond_copy = None
     elastic = all(member.warm for member in members)
     if not elastic:  # All workers restart, and show again what they are.
-        run.elastic_launches = ()
+        run.elastic_launches, run.warm_up_in_doubt = (), False
     _note_newcomers(tables, run, members, elastic=elastic)
     participants = tuple(map(_participant, members))
     master, master_reason = _master(members)

@@ -163,6 +163,21 @@ def test_other_arguments_warm_up_when_the_state_returns_to_a_restarted_server(
     assert new.code is ErrorCode.WARM_UP_FIRST
 
 
+def test_a_world_that_forms_without_the_holders_ends_the_doubt(lab: Lab) -> None:
+    rules = policy(1, 2, join_timeout_s=600)
+    a, b = lab.nodes("a", "b", rules=rules, lease_s=90)
+    join(a, b)
+    a.ask(msg.WorkersUp(fence=a.live_fence(), elastic=True))
+    b.leave("drained")
+    lab.restart()
+    first = lab.node("c", rules=rules).join(workers="stopped", launch=OTHER_ARGUMENTS)
+    beat_all(lab, [first], 40)
+    first.ask(msg.WorkersUp(fence=first.live_fence(), elastic=True))
+    third = replace(OTHER_ARGUMENTS, arguments=b"third")
+    late = lab.node("d", rules=rules).join(workers="stopped", launch=third)
+    assert late.code is ErrorCode.WARM_UP_FIRST
+
+
 @pytest.mark.parametrize("away", ["disconnected", "silent"])
 def test_other_arguments_warm_up_for_a_state_that_may_only_be_cut_off(lab: Lab, away: str) -> None:
     a, b = training(lab, policy(2), "a", "b")
