@@ -35,6 +35,8 @@ _CALLS_ELASTIC = re.compile(rb"(?m)^[^#\n]*\belastic\(")
 SHUTDOWN_S = 30.0
 """Older versions of torchrun have no setting for it, and always wait this long."""
 
+_SHELLS = ("sh", "bash", "dash", "zsh")
+
 _PLAIN = (str, int, float, os.PathLike)
 
 _random_run_ids: set[str] = set()
@@ -118,7 +120,16 @@ def _of_program(program: str, words: list[str]) -> Command:
                 return _of_script(script, arguments)
             case _:
                 pass
-    return _of_script(shutil.which(program) or program, words)
+    command = _of_script(shutil.which(program) or program, words)
+    if os.path.basename(program) in _SHELLS and words and _is_missing_for_a_shell(words[0]):
+        return command._replace(file=os.path.abspath(words[0]))
+    return command
+
+
+def _is_missing_for_a_shell(word: str) -> bool:
+    """bash also looks for a script in PATH, even for one that is not executable."""
+    is_option = word.startswith(("-", "+"))
+    return not (is_option or os.path.exists(word) or shutil.which(word, os.F_OK))
 
 
 def _of_script(path: str, arguments: Sequence[str]) -> Command:

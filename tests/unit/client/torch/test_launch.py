@@ -179,3 +179,28 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
     assert launch.calls_elastic == (seen == "elastic")
     assert launch.unread == (seen in ("unread", "missing"))
     assert launch.missing == ("does not exist on this node" in caplog.text) == (seen == "missing")
+
+
+@pytest.mark.parametrize(
+    ("words", "is_missing"),
+    [
+        ("bash rnu.sh", True),
+        ("/bin/sh ./rnu.sh run.sh", True),
+        ("bash run.sh rnu.sh", False),
+        ("bash in_path.sh", False),
+        ("bash -c true", False),
+        ("bash +x run.sh", False),
+        ("bash", False),
+        ("env rnu.sh", False),
+    ],
+)
+def test_a_mistyped_script_of_a_shell_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: str, is_missing: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
+    Path("bin").mkdir()
+    for file in ("run.sh", "bin/in_path.sh"):
+        Path(file).touch()
+    program, *arguments = words.split()
+    assert of("job", command=of_entrypoint(program, arguments))[1].missing == is_missing

@@ -407,7 +407,13 @@ class Parts:
         if unused and is_equal(read_state(one), packed):
             return
         self._as_built[id(one)] = b""
-        load_object(one, packed, self.given_dicts)
+        try:
+            load_object(one, packed, self.given_dicts)
+        except KeyError as error:
+            raise ValueError(
+                f"this {type(one).__name__} misses {error} in the state that it was sent. Check "
+                f"that all nodes pass the same {OTHERS} to elastic(), in the same order"
+            ) from error
 
     def _others(self) -> dict[str, object]:
         """Return everything outside the dicts to which a value in them may refer."""

@@ -376,6 +376,15 @@ def test_a_newcomer_with_other_objects_is_told_which(change: dict[str, Any], tex
         receive(build(**change), build().capture())
 
 
+def test_a_newcomer_with_its_objects_in_another_order_is_told_so() -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    others = [torch.optim.lr_scheduler.StepLR(optimizer, 1), torch.amp.GradScaler("cpu")]
+    sent = Parts([model, optimizer, *others]).capture()
+    with pytest.raises(ValueError, match=r"GradScaler misses 'scale' .* in the same order"):
+        Parts([model, optimizer, *reversed(others)]).load_rest(sent.rest)
+
+
 def test_the_search_for_objects_holds_no_tuple_that_is_being_filled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
