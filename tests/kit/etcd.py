@@ -9,8 +9,8 @@ import urllib.request
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.kit.processes import MARKER, execute
-from tests.kit.wait import TIMEOUT_S, until
+from tests.kit.processes import MARKER, execute, send
+from tests.kit.wait import until
 from tests.ports import free_ports
 
 READY_S = 30.0
@@ -51,10 +51,7 @@ class Member:
 
     def signal(self, number: signal.Signals) -> None:
         assert self.process is not None
-        os.kill(pid := self.process.pid, number)
-        if number is signal.SIGSTOP:  # Its other threads serve until one has taken the signal.
-            look = os.WSTOPPED | os.WEXITED | os.WNOHANG | os.WNOWAIT
-            until(lambda: os.waitid(os.P_PID, pid, look), TIMEOUT_S, "etcd has stopped")
+        send(self.process.pid, number)
 
     def kill(self) -> None:
         if self.process is not None:

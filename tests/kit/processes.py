@@ -38,16 +38,31 @@ def marked(value: str, variable: str = MARKER) -> list[int]:
 
 def alive(pid: int) -> bool:
     """Return True if the process exists and is not a zombie."""
+    return _state(Path(f"/proc/{pid}")) not in "ZX"
+
+
+def _state(task: Path) -> str:
+    """Return the kernel's letter for the state of a process or thread, or X if it is gone."""
     try:
-        with open(f"/proc/{pid}/stat") as file:
-            return file.read().rsplit(")", 1)[1].split()[0] not in ("Z", "X")
+        return (task / "stat").read_text().rsplit(")", 1)[1].split()[0]
     except OSError:
-        return False
+        return "X"
+
+
+def send(pid: int, number: int) -> None:
+    """Send a signal. Wait for SIGSTOP, since all threads serve until one has taken it."""
+
+    def has_stopped() -> bool:
+        return all(_state(one) in "TtZX" for one in Path(f"/proc/{pid}/task").glob("*"))
+
+    os.kill(pid, number)
+    if number == signal.SIGSTOP:
+        until(has_stopped, TIMEOUT_S, f"process {pid} has stopped")
 
 
 def kill(pid: int, number: int = signal.SIGKILL) -> None:
     with contextlib.suppress(ProcessLookupError):
-        os.kill(pid, number)
+        send(pid, number)
 
 
 def kill_marked(value: str, variable: str = MARKER) -> None:

@@ -15,7 +15,7 @@ from rdzv.credentials import Credentials
 from rdzv.errors import UnknownRun
 from rdzv_proto.addresses import host_port
 from rdzv_proto.messages import Fence, GenerationStatus, MemberStatus, RunStatus
-from tests.kit.processes import MARKER, execute
+from tests.kit.processes import MARKER, execute, send
 from tests.kit.wait import TIMEOUT_S, until
 
 SERVER = (sys.executable, "-m", "rdzv_server")
@@ -126,7 +126,7 @@ class Server:
         return [line for line in self.log.splitlines() if f"event={event} " in line]
 
     def signal(self, number: signal.Signals) -> None:
-        os.kill(self.pid, number)
+        send(self.pid, number)
 
     def logged(self, event: str, timeout_s: float = TIMEOUT_S, count: int = 1) -> str:
         """Wait for line number `count` of an event, and return it."""
