@@ -83,8 +83,7 @@ def note_return(tables: Tables, run: Run, member: Member) -> None:
     """Let the nodes with other arguments warm up, if they have waited for this one's state."""
     if run.warm_up_in_doubt and _may_have_state(run, member):
         run.warm_up_in_doubt = False
-        for waiting in list(run.joins.values()):
-            _ask_to_warm_up(tables, run, waiting)
+        _ask_all_to_warm_up(tables, run)
 
 
 def settle(tables: Tables, run: Run) -> None:
@@ -139,8 +138,12 @@ def _learn(tables: Tables, run: Run, found: Iterable[msg.Launch]) -> None:
     if len(known) > len(run.elastic_launches):
         run.elastic_launches = known
         tables.save("run", run.id)
-        for member in list(run.joins.values()):
-            _ask_to_warm_up(tables, run, member)
+        _ask_all_to_warm_up(tables, run)
+
+
+def _ask_all_to_warm_up(tables: Tables, run: Run) -> None:
+    for member in list(run.joins.values()):
+        _ask_to_warm_up(tables, run, member)
 
 
 def _ask_to_warm_up(tables: Tables, run: Run, member: Member) -> None:
