@@ -251,7 +251,7 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """From `at_ms` until the next generation formed."""
     held_by: OptionalName = ""
     """What the gathering waited for last: a survivor that was `stopping` its workers, a new node
-    that was `arriving`, a node that was `leaving`, or the end of the `last_call`.
+    that was `arriving`, a node that was `leaving`, an `undrain`, or the end of the `last_call`.
     """
     last_node: OptionalName = ""
     """That node."""

@@ -190,7 +190,7 @@ def table(page: HistoryPage, last: int, *, wide: bool = False) -> str:
 
 
 def _costs(entry: HistoryEntry) -> list[str]:
-    last = "(last call)" if entry.held_by == "last_call" else entry.last_node
+    last = {"last_call": "(last call)", "undrain": "(undrain)"}.get(entry.held_by, entry.last_node)
     partly = "≥ " if entry.gathered_ms is not None and entry.workers_up_ms is None else ""
     return [
         str(entry.nodes or show.NONE),

@@ -21,7 +21,7 @@ from rdzv_server.core.rules import history, roster, words
 from rdzv_server.core.rules.quorum import Candidate, choose, seats
 from rdzv_server.core.rules.views import push_view
 from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.runs import Run
+from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import LEAVING, Kind, Member
 from rdzv_server.core.state.tables import Tables
 
@@ -57,9 +57,7 @@ def undrain(tables: Tables, run: Run, ask: msg.Undrain, by: str) -> tuple[str, s
     effect = f"{words.names(nodes)} can get a rank again"
     if run.live is not None and run.policy is not None:
         back = [m for m in members if m.join is not None or m.kind in LEAVING]
-        size = _next_size(tables, run, run.policy, {*_counted(run), *back})
-        if size > len(run.live.participants) and not run.live.finished:
-            effect += f"; the run forms again now, with {words.nodes(size)}"
+        effect += _growth(tables, run, run.policy, run.live, back)
     if holders := _holders_left_out(run, members):
         effect += (
             f"; the training state is with {words.names(holders)}, still drained, "
@@ -176,6 +174,18 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
         unaided = "without torchrun, only once its scripts rejoin"
         return f"the run forms again now, with {words.nodes(size)} ({unaided})"
     return f"it takes effect at the run's next change, which then has {words.nodes(size)}"
+
+
+def _growth(
+    tables: Tables, run: Run, policy: msg.Policy, live: Generation, back: list[Member]
+) -> str:
+    """Say when the world grows by these members, if it does."""
+    ready = [m for m in back if m.join is None or m.join.workers != "starting"]
+    for members, when in ((ready, "now"), (back, "when the new workers are ready")):
+        size = _next_size(tables, run, policy, {*_counted(run), *members})
+        if size > len(live.participants) and not live.finished:
+            return f"; the run forms again {when}, with {words.nodes(size)}"
+    return ""
 
 
 def _next_size(tables: Tables, run: Run, policy: msg.Policy, members: Collection[Member]) -> int:

@@ -194,6 +194,12 @@ def _held_by(tables: Tables, run: Run, last: Member, last_at: float) -> tuple[st
             return "leaving", gone
         is_new = last.seat is None or (last.join is not None and last.join.warmed_up)
         return "arriving" if is_new else "stopping", label(last)
+    newest = tables.histories.of_run[run.id].newest
+    if (
+        newest.code == Reason.NODE_UNDRAINED.code
+        and _since(tables, newest.at_ms) <= 1000 * PROMPT_S
+    ):
+        return "undrain", ""
     absent = next((m for m in run.members.values() if m.kind in STOPPING), None)
     return ("last_call", "") if absent is None else ("stopping", label(absent))
 

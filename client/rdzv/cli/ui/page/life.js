@@ -165,6 +165,7 @@ function explained(entry) {
     stopping: `${node} was the last to ${entry.pause ? "pause" : "stop its workers"}`,
     arriving: `${node} was the last to arrive`,
     leaving: `the others waited until ${node} was gone`,
+    undrain: "the run waited until a node was undrained",
     last_call: "the run waited for more nodes",
   }[entry.held_by];
   const names = (nodes) => nodes.join(", ") + (nodes.length < NAMES_KEPT ? "" : ", …");

@@ -358,6 +358,18 @@ def test_a_spare_that_would_restart_an_elastic_job_needs_force(lab: Lab, warm: b
     assert "with 2 nodes" in effect(drain(lab, "a", now=True, force=not warm))
 
 
+@pytest.mark.parametrize(
+    ("workers", "when"), [("ready", "now"), ("starting", "when the new workers are ready")]
+)
+def test_an_undrain_says_when_the_world_grows(lab: Lab, workers: str, when: str) -> None:
+    a = lab.node("a", rules=policy(1, 2)).join(workers="ready")
+    lab.advance(3)
+    a.ask(msg.WorkersUp(fence=a.assignment.fence, elastic=True))
+    drain(lab, "b", force=True)
+    lab.node("b", rules=policy(1, 2)).join(workers=workers)
+    assert effect(undrain(lab, "b")).endswith(f"; the run forms again {when}, with 2 nodes")
+
+
 def test_a_cold_spare_that_fits_into_no_segment_does_not_block_a_drain(lab: Lab) -> None:
     rules = policy(2, node_unit=2)
     a, _ = (lab.node(name, rules=rules, domain="rack1").join(workers="ready") for name in "ab")

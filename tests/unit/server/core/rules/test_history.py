@@ -110,6 +110,18 @@ def test_a_wait_in_vain_is_not_blamed_on_the_node_that_came_last(lab: Lab) -> No
     assert held == [("stopping", "b"), ("last_call", "")]
 
 
+@pytest.mark.parametrize(("max_nodes", "held_by"), [(2, "undrain"), (3, "last_call")])
+def test_a_wait_for_an_undrain_is_no_last_call(lab: Lab, max_nodes: int, held_by: str) -> None:
+    rules, wire = policy(2, max_nodes), lab.admin()
+    lab.node("a", rules=rules, lease_s=99).join()
+    lab.send(wire, 2, msg.Drain(run=RUN, nodes=["b"], force=True))
+    lab.node("b", rules=rules, lease_s=99).join()
+    lab.advance(9)
+    lab.send(wire, 3, msg.Undrain(run=RUN, nodes=["b"]))
+    lab.advance(9)
+    assert (entries(lab)[-1].nodes, entries(lab)[-1].held_by) == (2, held_by)
+
+
 def test_s40_a_failed_start_keeps_its_first_timeout(lab: Lab) -> None:
     nodes = lab.nodes("a", "b", rules=policy(3))
     for number, node in enumerate(nodes, 1):
