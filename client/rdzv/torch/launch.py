@@ -106,7 +106,7 @@ def of_entrypoint(entrypoint: Callable[..., object] | str, args: Sequence[object
 def _of_program(program: str, words: list[str]) -> Command:
     pythons = (sys.executable, os.environ.get("PYTHON_EXEC"))
     if program in pythons or os.path.basename(program).startswith("python"):
-        match words[1:] if words[:1] == ["-u"] else words:
+        match _without_python_options(words):
             case ["-m", module, *arguments]:
                 top = module.partition(".")[0]
                 local = os.path.isdir(top) or os.path.isfile(f"{top}.py")
@@ -124,6 +124,13 @@ def _of_program(program: str, words: list[str]) -> Command:
     if os.path.basename(program) in _SHELLS and words and _is_missing_for_a_shell(words[0]):
         return command._replace(file=os.path.abspath(words[0]))
     return command
+
+
+def _without_python_options(words: list[str]) -> list[str]:
+    """Skip only those that change neither which script runs, nor where Python looks for it."""
+    if words and re.fullmatch(r"-[uOBbq]+|-[XW].+", words[0]):
+        return _without_python_options(words[1:])
+    return _without_python_options(words[2:]) if words[:1] in (["-X"], ["-W"]) else words
 
 
 def _is_missing_for_a_shell(word: str) -> bool:

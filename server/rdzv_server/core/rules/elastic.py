@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator
 
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core.rules import generations, history, launches
+from rdzv_server.core.rules import generations, history, launches, roster
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
-from rdzv_server.core.state.sessions import Member
+from rdzv_server.core.state.sessions import Kind, Member
 from rdzv_server.core.state.tables import Tables
 
 
@@ -99,16 +99,26 @@ def _has_other_arguments(run: Run, launch: msg.Launch | None) -> bool:
 
 
 def _weigh_other_arguments(tables: Tables, run: Run) -> None:
-    """Other arguments, such as `--eval`, may skip the loop. Only a state is worth that risk.
+    """Other arguments, such as `--eval`, may skip the loop. That risk is taken only for a state,
+    or for a warm-up that a cold node would make start again.
 
-    Without one, the job begins anew. The next node that shows an elastic command then makes the
+    Otherwise the job begins anew. The next node that shows an elastic command then makes the
     others warm up after all. If the server has restarted, its job may have been stopped with it.
     So the question stays open until a holder of the state returns, or all have expired.
     """
+    if run.counts.warming and any(_warms_up_to_train(run, one) for one in run.joins.values()):
+        return
     if any(_holders(run)):
         run.warm_up_in_doubt = not any(one.session.seen_since_start for one in _holders(run))
     else:
         _forget(tables, run)
+
+
+def _warms_up_to_train(run: Run, member: Member) -> bool:
+    """A node that saves before it exits is warming too. A spare may be left from the last job."""
+    session = member.session
+    is_here = session.seen_since_start and not session.suspect and session.id not in run.saving
+    return member.kind is Kind.WARMING and is_here and not roster.is_unused_spare(member)
 
 
 def _forget(tables: Tables, run: Run) -> None:

@@ -86,6 +86,8 @@ def test_all_ways_to_start_a_script_are_one_command() -> None:
     expected = (os.path.abspath("train.py"), ["--lr=1"], False, os.path.abspath("train.py"))
     assert of_entrypoint(sys.executable, ["-u", "train.py", "--lr=1"]) == expected
     assert of_entrypoint("python3", ["./train.py", "--lr=1"]) == expected
+    for flags in ("-X faulthandler", "-uO -Wignore", "-W error -u -Xdev"):
+        assert of_entrypoint("python3", [*flags.split(), "train.py", "--lr=1"]) == expected
     assert of_entrypoint("./train.py", ["--lr=1"]) == expected
     assert of_entrypoint(run_script_path, ["train.py", "--lr=1"]) == expected
 

@@ -107,7 +107,7 @@ def test_another_command_warms_up_if_it_is_unlikely_to_train_alone(
     assert (new.code is ErrorCode.WARM_UP_FIRST) == warms_up
 
 
-@pytest.mark.parametrize("other", ["trains", "waits", "has failed", "is a spare"])
+@pytest.mark.parametrize("other", ["trains", "waits", "has failed and saves", "is a spare"])
 def test_other_arguments_warm_up_only_while_a_node_may_have_the_state(lab: Lab, other: str) -> None:
     rules = policy(3)
     a, b, c = training(lab, rules, "a", "b", "c")
@@ -116,10 +116,38 @@ def test_other_arguments_warm_up_only_while_a_node_may_have_the_state(lab: Lab, 
     if other == "is a spare":
         join(lab.node("spare", rules=rules))
         b.leave("drained")
+    elif other == "waits":
+        join(b)
     elif other != "trains":
-        join(b, workers="ready" if other == "waits" else "starting")
+        b.ask(msg.Saving(for_ms=60_000))
+        join(b, workers="starting")
     new = lab.node("d", rules=rules).join(workers="stopped", launch=OTHER_ARGUMENTS)
     assert (new.code is ErrorCode.WARM_UP_FIRST) == (other in ("trains", "waits"))
+
+
+@pytest.mark.parametrize(
+    "warming", ["a survivor", "a newcomer", "a spare", "disconnected", "stopped with the server"]
+)
+def test_other_arguments_warm_up_beside_a_node_that_would_have_to_start_again(
+    lab: Lab, warming: str
+) -> None:
+    a, b, c, new = lab.nodes(*"abcd", rules=policy(2))
+    launch = replace(TRAIN, calls_elastic=True)
+    for node in (a, b):
+        node.join(workers="ready", launch=launch)
+    a.leave("drained")
+    if warming == "a survivor":
+        b.join(workers="starting", launch=launch)
+    else:
+        c.join(workers="starting", launch=replace(launch, spare=warming == "a spare"))
+        b.leave("drained")
+    if warming == "disconnected":
+        c.lose()
+    elif warming == "stopped with the server":
+        lab.restart()
+        new = lab.node("e", rules=policy(2))
+    new.join(workers="stopped", launch=OTHER_ARGUMENTS)
+    assert (new.code is ErrorCode.WARM_UP_FIRST) == (warming in ("a survivor", "a newcomer"))
 
 
 @pytest.mark.parametrize("other", ["has left", "saves too", "trains"])
@@ -361,6 +389,15 @@ def test_an_elastic_world_is_not_running_until_all_have_loaded_their_state(lab: 
     assert (found.code, found.late) == ("WorkersLoading", ["b"])
     b.ask(msg.WorkersUp(fence=b.live_fence(), elastic=True))
     assert some(lab.status().diagnosis).code == "Running"
+
+
+def test_a_replacement_with_other_arguments_hides_no_trouble_of_an_elastic_job(lab: Lab) -> None:
+    a, b = lab.nodes("a", "b", rules=policy(2))
+    join(a)
+    b.join(workers="ready", launch=OTHER_ARGUMENTS)
+    assert some(lab.status().diagnosis).code == "WorkersLoading"
+    is_up(a, b)
+    assert some(lab.status().diagnosis).code == "MixedLaunches"
 
 
 def test_a_spare_that_takes_over_without_the_state_is_a_restart(lab: Lab) -> None:
