@@ -100,13 +100,13 @@ def _has_other_arguments(run: Run, launch: msg.Launch | None) -> bool:
 
 def _weigh_other_arguments(tables: Tables, run: Run) -> None:
     """Other arguments, such as `--eval`, may skip the loop. That risk is taken only for a state,
-    or for a warm-up that a cold node would make start again.
+    or for the workers of another node, which a cold one would make start again.
 
     Otherwise the job begins anew. The next node that shows an elastic command then makes the
     others warm up after all. If the server has restarted, its job may have been stopped with it.
     So the question stays open until a holder of the state returns, or all have expired.
     """
-    if run.counts.warming and any(_warms_up_to_train(run, one) for one in run.joins.values()):
+    if any(_brings_workers(run, one) for one in run.joins.values()):
         return
     if any(_holders(run)):
         run.warm_up_in_doubt = not any(one.session.seen_since_start for one in _holders(run))
@@ -114,11 +114,15 @@ def _weigh_other_arguments(tables: Tables, run: Run) -> None:
         _forget(tables, run)
 
 
-def _warms_up_to_train(run: Run, member: Member) -> bool:
-    """A node that saves before it exits is warming too. A spare may be left from the last job."""
+def _brings_workers(run: Run, member: Member) -> bool:
+    """Return True if the member has elastic workers for the next world, or starts them.
+
+    A node that saves before it exits is warming too. A first world may well do without its spares.
+    """
     session = member.session
     is_here = session.seen_since_start and not session.suspect and session.id not in run.saving
-    return member.kind is Kind.WARMING and is_here and not roster.is_unused_spare(member)
+    is_wanted = bool(run.formed) or not roster.is_unused_spare(member)
+    return (member.kind is Kind.WARMING or (member.warm and member.ready)) and is_here and is_wanted
 
 
 def _forget(tables: Tables, run: Run) -> None:

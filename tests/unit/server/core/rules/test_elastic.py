@@ -10,7 +10,7 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.limits import REJOIN_S
 from rdzv_server.core.events import StorageTrouble
 from rdzv_server.core.rules.views import PROGRESS_S
-from tests.lab import Lab, Node, beat_all, policy, some
+from tests.lab import RUN, Lab, Node, beat_all, policy, some
 
 TRAIN = msg.Launch(script="train.py")
 OTHER_ARGUMENTS = msg.Launch(script="train.py", arguments=b"other", calls_elastic=True)
@@ -107,16 +107,13 @@ def test_another_command_warms_up_if_it_is_unlikely_to_train_alone(
     assert (new.code is ErrorCode.WARM_UP_FIRST) == warms_up
 
 
-@pytest.mark.parametrize("other", ["trains", "waits", "has failed and saves", "is a spare"])
-def test_other_arguments_warm_up_only_while_a_node_may_have_the_state(lab: Lab, other: str) -> None:
+@pytest.mark.parametrize("other", ["trains", "waits", "has failed and saves"])
+def test_other_arguments_warm_up_while_a_node_may_have_the_state(lab: Lab, other: str) -> None:
     rules = policy(3)
     a, b, c = training(lab, rules, "a", "b", "c")
     a.leave("drained")
     c.leave("drained")
-    if other == "is a spare":
-        join(lab.node("spare", rules=rules))
-        b.leave("drained")
-    elif other == "waits":
+    if other == "waits":
         join(b)
     elif other != "trains":
         b.ask(msg.Saving(for_ms=60_000))
@@ -125,29 +122,39 @@ def test_other_arguments_warm_up_only_while_a_node_may_have_the_state(lab: Lab, 
     assert (new.code is ErrorCode.WARM_UP_FIRST) == (other in ("trains", "waits"))
 
 
+@pytest.mark.parametrize("workers", ["starting", "ready"])
 @pytest.mark.parametrize(
-    "warming", ["a survivor", "a newcomer", "a spare", "disconnected", "stopped with the server"]
+    "other",
+    ["a newcomer", "a spare", "a spare that is left", "drained", "lost", "stopped with the server"],
 )
 def test_other_arguments_warm_up_beside_a_node_that_would_have_to_start_again(
-    lab: Lab, warming: str
+    lab: Lab, other: str, workers: msg.WorkerStage
 ) -> None:
-    a, b, c, new = lab.nodes(*"abcd", rules=policy(2))
+    a, b, c = lab.nodes(*"abc", rules=policy(2))
     launch = replace(TRAIN, calls_elastic=True)
     for node in (a, b):
         node.join(workers="ready", launch=launch)
+    c.join(workers=workers, launch=replace(launch, spare="spare" in other))
+    b.ask(msg.Saving(for_ms=60_000))
     a.leave("drained")
-    if warming == "a survivor":
-        b.join(workers="starting", launch=launch)
-    else:
-        c.join(workers="starting", launch=replace(launch, spare=warming == "a spare"))
+    if other != "a spare":
         b.leave("drained")
-    if warming == "disconnected":
+    if other == "drained":
+        lab.send(lab.admin(), 2, msg.Drain(run=RUN, nodes=["c"], force=True))
+    elif other == "lost":
         c.lose()
-    elif warming == "stopped with the server":
+    elif other == "stopped with the server":
         lab.restart()
-        new = lab.node("e", rules=policy(2))
-    new.join(workers="stopped", launch=OTHER_ARGUMENTS)
-    assert (new.code is ErrorCode.WARM_UP_FIRST) == (warming in ("a survivor", "a newcomer"))
+    new = lab.node("d", rules=policy(2)).join(workers="stopped", launch=OTHER_ARGUMENTS)
+    assert (new.code is ErrorCode.WARM_UP_FIRST) == (other in ("a newcomer", "a spare"))
+
+
+def test_other_arguments_warm_up_beside_a_survivor_that_restarts(lab: Lab) -> None:
+    a, b = training(lab, policy(2), "a", "b")
+    a.leave("drained")
+    join(b, workers="starting")
+    new = lab.node("c", rules=policy(2)).join(workers="stopped", launch=OTHER_ARGUMENTS)
+    assert new.code is ErrorCode.WARM_UP_FIRST
 
 
 @pytest.mark.parametrize("other", ["has left", "saves too", "trains"])
@@ -233,7 +240,7 @@ def test_spares_warm_up_again_when_a_job_that_began_anew_trains(lab: Lab) -> Non
 
 def test_other_arguments_warm_up_after_all_when_the_state_returns(lab: Lab) -> None:
     spare, early, holder, late = lab.nodes(*"abcd", rules=policy(5))
-    join(spare)
+    spare.join(workers="ready", launch=replace(TRAIN, spare=True))
     assert early.join(workers="stopped", launch=OTHER_ARGUMENTS).answer is None
     holder.join(workers="ready", launch=TRAIN, last=msg.Fence(epoch=1, generation=1))
     late.join(workers="stopped", launch=OTHER_ARGUMENTS)
