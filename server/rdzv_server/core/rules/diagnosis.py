@@ -122,10 +122,8 @@ def _while_live(
         return Reason.NEWCOMERS_CONNECTING, names
     if failing := _failing_worlds(tables, run, live):
         return failing, []
-    # A mixture may be why an ordinary job fails. An elastic one often has such a replacement.
-    mixed = Reason.MIXED_LAUNCHES if launches.mixture(live) else None
-    if mixed and not live.elastic:
-        return mixed, []
+    if launches.mixture(live):
+        return Reason.MIXED_LAUNCHES, []
     held = run.flaps.holds(tables.t) and launches.has_room(run, live)
     if recent_restarts >= RESTARTS_OFTEN:  # A hold begins after that many too.
         return Reason.NEWCOMERS_HELD if held and run.joins else Reason.RESTARTS_OFTEN, []
@@ -133,7 +131,7 @@ def _while_live(
         watched = live.starting if live.elastic else live.starting & live.worker_pids.keys()
         if names := [label(member) for member in working if member.session.id in watched]:
             return Reason.WORKERS_LOADING if live.elastic else Reason.WORKERS_STARTING, names
-    return Reason.NEWCOMERS_HELD if held else mixed or Reason.RUNNING, []
+    return Reason.NEWCOMERS_HELD if held else Reason.RUNNING, []
 
 
 def _failing_worlds(tables: Tables, run: Run, live: Generation) -> Reason | None:

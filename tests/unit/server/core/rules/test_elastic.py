@@ -398,12 +398,10 @@ def test_an_elastic_world_is_not_running_until_all_have_loaded_their_state(lab: 
     assert some(lab.status().diagnosis).code == "Running"
 
 
-def test_a_replacement_with_other_arguments_hides_no_trouble_of_an_elastic_job(lab: Lab) -> None:
+def test_mixed_launches_are_shown_already_while_an_elastic_job_loads(lab: Lab) -> None:
     a, b = lab.nodes("a", "b", rules=policy(2))
     join(a)
     b.join(workers="ready", launch=OTHER_ARGUMENTS)
-    assert some(lab.status().diagnosis).code == "WorkersLoading"
-    is_up(a, b)
     assert some(lab.status().diagnosis).code == "MixedLaunches"
 
 
