@@ -10,9 +10,11 @@ set -eu
 
 # Without a certificate, this server has no TLS. The site may have set these for its central one.
 [[ ${RDZV_TLS_CERT:-} ]] || unset RDZV_TLS_CA RDZV_TLS_SERVER_NAME
-export RDZV_TOKEN_FILE=$PWD/slurm-$SLURM_JOB_ID.token
+# In a shared folder, another user could have made a file with a name that is known beforehand.
+RDZV_TOKEN_FILE=$(mktemp "$PWD/slurm-$SLURM_JOB_ID-XXXXXX.token")
+export RDZV_TOKEN_FILE
 trap 'rm -f "$RDZV_TOKEN_FILE"; kill "${server:-}" 2>/dev/null || true' EXIT
-(umask 077 && rdzv token new >"$RDZV_TOKEN_FILE")
+rdzv token new >"$RDZV_TOKEN_FILE"
 
 # Other jobs may share this node, so the server picks a free port.
 exec 3< <(exec rdzv-server --host 0.0.0.0 --port 0 --http-port off --state memory --log-level warning)

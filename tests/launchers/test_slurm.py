@@ -102,6 +102,8 @@ def test_jobs_with_their_own_servers_share_nodes_and_clean_up_when_cancelled(sit
         site.shows("cat slurm-*.out", "of 2 trains", 4)
         (status,) = re.findall("To see this job: (.*)", site.run(LOG))
         assert "node-2" in site.run(f"{status} -o json")
+        (token,) = site.folder.glob("slurm-1-??????.token")
+        assert token.stat().st_mode & 0o777 == 0o600
         site.run("scancel 1")
     ends(site, "CANCELLED")
     ends(site, "COMPLETED", job=2)

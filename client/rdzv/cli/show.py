@@ -3,6 +3,7 @@
 import base64
 import json
 import re
+import sys
 from collections.abc import Sequence
 from itertools import zip_longest
 
@@ -71,11 +72,17 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def as_json(data: object) -> str:
-    """JSON itself escapes only the controls of ASCII. A terminal obeys others too."""
+    """JSON itself escapes only the controls of ASCII. A terminal obeys others too.
+
+    Programs read it as UTF-8, so in any other locale all but ASCII is escaped.
+    """
+    is_utf8 = str(getattr(sys.stdout, "encoding", "")).lower() in ("utf-8", "utf8")
+
+    def escape(found: re.Match[str]) -> str:
+        return found[0] if is_utf8 and found[0].isprintable() else json.dumps(found[0])[1:-1]
+
     text = msgspec.json.format(msgspec.json.encode(data), indent=2).decode()
-    return re.sub(
-        r"[^\n -~]", lambda c: c[0] if c[0].isprintable() else json.dumps(c[0])[1:-1], text
-    )
+    return re.sub(r"[^\n -~]", escape, text)
 
 
 def problems(status: msg.ServerStatus) -> list[str]:

@@ -4,6 +4,7 @@ import contextlib
 import hashlib
 import importlib.util
 import inspect
+import itertools
 import json
 import logging
 import os
@@ -120,9 +121,20 @@ def _of_program(program: str, words: list[str]) -> Command:
                 return _of_script(script, arguments)
             case _:
                 pass
-    command = _of_script(shutil.which(program) or program, words)
-    if os.path.basename(program) in _SHELLS and words and _is_missing_for_a_shell(words[0]):
-        return command._replace(file=os.path.abspath(words[0]))
+    if os.path.basename(program) in _SHELLS:
+        match list(itertools.dropwhile(re.compile(r"-[elux]+").fullmatch, words)):
+            case [script, *arguments] if not script.startswith(("-", "+")):
+                # bash also looks in PATH, even for a file that is not executable.
+                elsewhere = None if os.path.exists(script) else shutil.which(script, os.F_OK)
+                return _of_script(elsewhere or script, arguments)
+            case _:
+                pass
+    if found := shutil.which(program):
+        return _of_script(found, words)
+    command = _of_script(program, words)
+    if os.path.exists(program):  # It cannot start, so it gets a name that no file has.
+        where = "" if os.sep in program else " in PATH"
+        return command._replace(file=f"{program} (as an executable{where})")
     return command
 
 
@@ -131,12 +143,6 @@ def _without_python_options(words: list[str]) -> list[str]:
     if words and re.fullmatch(r"-[uOBbq]+|-[XW].+", words[0]):
         return _without_python_options(words[1:])
     return _without_python_options(words[2:]) if words[:1] in (["-X"], ["-W"]) else words
-
-
-def _is_missing_for_a_shell(word: str) -> bool:
-    """bash also looks for a script in PATH, even for one that is not executable."""
-    is_option = word.startswith(("-", "+"))
-    return not (is_option or os.path.exists(word) or shutil.which(word, os.F_OK))
 
 
 def _of_script(path: str, arguments: Sequence[str]) -> Command:

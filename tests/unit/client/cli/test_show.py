@@ -1,6 +1,7 @@
 """The text and JSON output of `rdzv status` and `rdzv kv list`."""
 
 import json
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -284,3 +285,10 @@ def test_json_has_no_character_that_a_terminal_would_obey() -> None:
     assert text.isprintable()
     assert "größe" in text
     assert json.loads(text) == key
+
+
+def test_json_is_ascii_where_the_output_is_not_utf8(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.stdout", SimpleNamespace(encoding="iso8859-1"))
+    text = show.as_json("größe \U0001f600")
+    assert text.isascii()
+    assert json.loads(text) == "größe \U0001f600"

@@ -89,6 +89,7 @@ def test_all_ways_to_start_a_script_are_one_command() -> None:
     for flags in ("-X faulthandler", "-uO -Wignore", "-W error -u -Xdev"):
         assert of_entrypoint("python3", [*flags.split(), "train.py", "--lr=1"]) == expected
     assert of_entrypoint("./train.py", ["--lr=1"]) == expected
+    assert of_entrypoint("bash", ["-x", "./train.py", "--lr=1"]) == expected
     assert of_entrypoint(run_script_path, ["train.py", "--lr=1"]) == expected
 
 
@@ -188,6 +189,9 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
     [
         ("bash rnu.sh", True),
         ("/bin/sh ./rnu.sh run.sh", True),
+        ("bash -ex -u rnu.sh", True),
+        ("run.sh", True),
+        ("./run.sh", True),
         ("bash run.sh rnu.sh", False),
         ("bash in_path.sh", False),
         ("bash -c true", False),
@@ -196,7 +200,7 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
         ("env rnu.sh", False),
     ],
 )
-def test_a_mistyped_script_of_a_shell_is_missing(
+def test_a_shell_script_that_cannot_start_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: str, is_missing: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
