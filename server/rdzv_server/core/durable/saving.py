@@ -310,6 +310,7 @@ def _session(session: Session) -> records.StoredSession:
             member.deferred and _deferred(member.deferred),
             member.listed_as,
             member.has_state,
+            member.was_undrained,
         ),
     )
 

@@ -112,7 +112,9 @@ def _apply(tables: Tables, run: Run, nodes: Collection[str]) -> None:
     """Store these entries of `run.drains`, and update the members that they cover."""
     tables.save_all(("drain", run.id, node) for node in nodes)
     for member in _covered(run, nodes):
-        stored, member.drain = member.stored_hint, run.drain_of(member)
+        stored, was_drained = (member.stored_hint, member.was_undrained), member.drain is not None
+        member.drain = run.drain_of(member)
+        member.was_undrained |= was_drained and member.drain is None
         if member.drain is not None:
             member.admitted_at = None  # If its host is shut down now, that is no crash loop.
         hint = member.drained_hint if member.hint is None else member.hint
@@ -120,7 +122,7 @@ def _apply(tables: Tables, run: Run, nodes: Collection[str]) -> None:
             tables.save_hints(member)
         taken = member.drain is None and hint in run.hints
         roster.take_hint(run, member, None if taken else hint, None)
-        if member.stored_hint != stored:  # Nothing else of a drain is in a member's record.
+        if (member.stored_hint, member.was_undrained) != stored:  # The rest is not in its record.
             tables.save("session", member.session.id)
         roster.recount(run, member)
         notify(tables, run, member)

@@ -40,8 +40,8 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
             generations.count_flap(tables, run, member)
         if join is not None and join.workers == "stopped":
             _forget_without_witness(tables, run)
-            if not run.warm_up_in_doubt and _has_other_arguments(run, join.launch):
-                _weigh_other_arguments(tables, run)
+            if not run.warm_up_in_doubt and _is_other_command(run, join.launch):
+                _weigh_other_command(tables, run)
         _ask_to_warm_up(tables, run, member)
 
 
@@ -92,13 +92,14 @@ def settle(tables: Tables, run: Run) -> None:
         _forget(tables, run)
 
 
-def _has_other_arguments(run: Run, launch: msg.Launch | None) -> bool:
+def _is_other_command(run: Run, launch: msg.Launch | None) -> bool:
     if launch is None or not _is_elastic(run, launch):
         return False
-    return all(launch.arguments != known.arguments for known in run.elastic_launches)
+    own = _file_name(launch), launch.arguments
+    return all(own != (_file_name(known), known.arguments) for known in run.elastic_launches)
 
 
-def _weigh_other_arguments(tables: Tables, run: Run) -> None:
+def _weigh_other_command(tables: Tables, run: Run) -> None:
     """Other arguments, such as `--eval`, may skip the loop. That risk is taken only for a state,
     or for the workers of another node, which a cold one would make start again.
 
@@ -164,7 +165,7 @@ def _ask_to_warm_up(tables: Tables, run: Run, member: Member) -> None:
     join = member.join
     if not (join and join.workers == "stopped" and join.launch and run.elastic_launches):
         return
-    if run.warm_up_in_doubt and _has_other_arguments(run, join.launch):
+    if run.warm_up_in_doubt and _is_other_command(run, join.launch):
         return
     # Workers without a script cannot train alone. In a warm-up, their failure disturbs nobody.
     if join.launch.missing or _is_elastic(run, join.launch):
@@ -174,7 +175,12 @@ def _ask_to_warm_up(tables: Tables, run: Run, member: Member) -> None:
 
 
 def _is_elastic(run: Run, launch: msg.Launch) -> bool:
-    return any(_runs_alike(launch, known) for known in run.elastic_launches)
+    """An elastic script of another name will be refused the state. In a warm-up it fails alone."""
+    return any(launch.calls_elastic or _runs_alike(launch, known) for known in run.elastic_launches)
+
+
+def _file_name(launch: msg.Launch) -> str:
+    return launch.script.rpartition("/")[2]
 
 
 def _runs_alike(new: msg.Launch, known: msg.Launch) -> bool:
@@ -182,7 +188,6 @@ def _runs_alike(new: msg.Launch, known: msg.Launch) -> bool:
     another folder, or run under another user. If its text calls `elastic()`, it may also have other
     arguments, such as `--resume`.
     """
-    has_name = new.script.rpartition("/")[2] == known.script.rpartition("/")[2]
     lost_its_call = known.calls_elastic and not new.unread
     is_same = new.arguments == known.arguments and not lost_its_call
-    return has_name and (new.calls_elastic or is_same)
+    return _file_name(new) == _file_name(known) and (new.calls_elastic or is_same)

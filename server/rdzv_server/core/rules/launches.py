@@ -319,7 +319,8 @@ def _was_replaced(member: Member, launch: Launch, generation: Generation) -> boo
 
     An elastic one may itself have been a replacement with other arguments.
     """
-    heirs = (one for one in generation.launches if one.spare or member.drain is not None)
+    made_way = member.drain is not None or member.was_undrained
+    heirs = (one for one in generation.launches if one.spare or made_way)
     if member.join is not None and member.join.workers in ("starting", "ready"):
         return any((launch.user, launch.script) == (heir.user, heir.script) for heir in heirs)
     return any(same_command(launch, heir) for heir in heirs)

@@ -72,6 +72,7 @@ class StoredMember(_Stored, frozen=True):
     deferred: Join | None = None
     listed_as: str = ""
     has_state: bool = False
+    was_undrained: bool = False
 
 
 class StoredRun(_Stored, frozen=True):

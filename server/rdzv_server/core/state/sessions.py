@@ -252,6 +252,8 @@ class Member:
     """The position among the nodes that it asked for."""
     drained_hint: int | None = None
     """A drained member does not hold its hint, but gets it back when it is undrained."""
+    was_undrained: bool = False
+    """Another launch may have taken its place meanwhile. It then stands by, as it did before."""
     rival: "Member | None" = None
     """A suspect that holds the same hint; the join waits until that is settled."""
     heirs: "tuple[Member, ...]" = ()

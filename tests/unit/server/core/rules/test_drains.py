@@ -501,3 +501,22 @@ def test_an_undrain_warns_if_the_only_state_stays_drained(lab: Lab) -> None:
     assert "state is with b, still drained" in effect(undrain(lab, "a", dry_run=True))
     for nodes in ("b", "ab"):
         assert "checkpoint" not in effect(undrain(lab, *nodes, dry_run=True))
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_undrained_node_stands_by_if_another_scheduler_job_has_its_place(
+    lab: Lab, restarts: bool
+) -> None:
+    own, other = (msg.Launch(script="train.py", job=job) for job in ("99", "101"))
+    a = lab.node("a", rules=policy(1)).join(launch=own)
+    last = a.live_fence()
+    drain(lab, "a", now=True, force=True)
+    a.join(launch=own, last=last)
+    b = lab.node("b", rules=policy(1)).join(launch=other)
+    undrain(lab, "a")
+    if restarts:
+        lab.restart()
+        b.resume()
+        a.resume().join(launch=own, last=last)
+    lab.advance(1)
+    assert (b.rank, a.answer) == (0, None)

@@ -93,7 +93,8 @@ def test_a_script_that_is_missing_has_not_lost_its_call_of_elastic(lab: Lab, unr
         (msg.Launch(script="train.py", arguments=b"--resume", calls_elastic=True), True),
         (msg.Launch(script="train.py", arguments=b"--resume"), False),
         (msg.Launch(script="train.py", arguments=b"--resume", unread=True), False),
-        (msg.Launch(script="other.py", calls_elastic=True), False),
+        (msg.Launch(script="other.py", calls_elastic=True), True),
+        (msg.Launch(script="other.py"), False),
         (msg.Launch(script="trian.py", arguments=b"--resume", unread=True, missing=True), True),
     ],
 )
@@ -147,6 +148,14 @@ def test_other_arguments_warm_up_beside_a_node_that_would_have_to_start_again(
         lab.restart()
     new = lab.node("d", rules=policy(2)).join(workers="stopped", launch=OTHER_ARGUMENTS)
     assert (new.code is ErrorCode.WARM_UP_FIRST) == (other in ("a newcomer", "a spare"))
+
+
+def test_another_script_does_not_warm_up_for_a_state_that_is_only_saved(lab: Lab) -> None:
+    a, b = training(lab, policy(2), "a", "b")
+    a.ask(msg.Saving(for_ms=60_000))
+    b.leave("drained")
+    other = msg.Launch(script="other.py", calls_elastic=True)
+    assert lab.node("c", rules=policy(2)).join(workers="stopped", launch=other).answer is None
 
 
 def test_other_arguments_warm_up_beside_a_survivor_that_restarts(lab: Lab) -> None:
