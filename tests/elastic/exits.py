@@ -5,7 +5,9 @@ import copy
 import os
 import signal
 import sys
+import threading
 import time
+import weakref
 from typing import Any
 
 import torch
@@ -18,6 +20,9 @@ from rdzv.torch.inprocess.worker.world import World
 from tests.elastic.trainer import PACE_S
 from tests.kit.roles import report
 from tests.kit.wait import TIMEOUT_S, until
+
+SLOW_DESTRUCTOR_S = 0.2
+"""This is longer than all exit handlers take."""
 
 
 def _train_forever(optimizer: torch.optim.Optimizer) -> None:
@@ -106,6 +111,23 @@ def exits_without_a_step(**_: object) -> None:
                 raise dist.DistNetworkError("a cut")
     finally:
         report("saved")
+
+
+def exits_while_a_group_is_freed(**_: object) -> None:
+    """Old versions of torch free the first group only in the third world."""
+
+    def outlast_the_script() -> None:
+        threading.main_thread().join(TIMEOUT_S)
+        time.sleep(SLOW_DESTRUCTOR_S)
+        report("freed")
+
+    for number, world in enumerate(elastic()):
+        with world:
+            if number == 0:
+                weakref.finalize(dist.group.WORLD, outlast_the_script).atexit = False
+            if number < 2:
+                torch.optim.SGD([torch.ones(1)]).step()
+                raise dist.DistNetworkError("a cut")
 
 
 def ends_its_steps_on_a_signal(**_: object) -> None:

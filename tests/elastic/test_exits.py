@@ -20,6 +20,12 @@ def test_a_script_that_has_no_step_left_exits_as_usual(cluster: Cluster) -> None
     assert node.events("saved")
 
 
+def test_an_exit_waits_until_the_old_groups_are_freed(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("exits:exits_while_a_group_is_freed")
+    succeed([node])
+    assert node.events("freed")
+
+
 def test_an_exit_in_a_handler_that_had_to_wait_does_not_finish_the_job(cluster: Cluster) -> None:
     node = Job(cluster, "1", restarts=0).add("exits:preempted_while_building")
     node.error()

@@ -58,6 +58,13 @@ FREEING_CAN_DEADLOCK = torch.__version__ < (2, 13)
 last collective's tensors. 2.13 is the oldest version that we know to be safe.
 """
 
+REAPER = "rdzv-reaper"
+
+REAP_S = 3.0
+"""An exit waits this long until old groups are freed. That takes 10 ms, unless one of them waits
+for a collective's timeout.
+"""
+
 ELASTIC_RANKS = "rdzv/elastic_ranks"
 
 RESTORES = "rdzv/restores"
@@ -219,6 +226,7 @@ class Groups:
         """This many of the retired groups, at the front, belong to earlier worlds."""
         self._held: list[dist.ProcessGroup] = []
         atexit.register(_keep_forever, self._held)
+        atexit.register(_await_reapers)
         self._refused: dict[str, object] = {}
         """The collectives of `ProcessGroup` that are replaced until the old world is closed."""
         self._first_store: dist.Store | None = None
@@ -304,7 +312,7 @@ class Groups:
         """Free the old groups that nothing else refers to. A destructor may block for long."""
         old = self._retired
         unused = [old.pop(i) for i in reversed(range(len(old))) if sys.getrefcount(old[i]) <= 2]
-        threading.Thread(target=unused.clear, name="rdzv-reaper", daemon=True).start()
+        threading.Thread(target=unused.clear, name=REAPER, daemon=True).start()
         self._earlier = len(old)
 
     def is_from_old_group(self, error: BaseException | None) -> bool:
@@ -437,6 +445,14 @@ def _forget_rank_of_tracebacks() -> None:
     while inspect.isfunction(sys.excepthook) and sys.excepthook.__globals__ is vars(c10d):
         wrapped = inspect.getclosurevars(sys.excepthook).nonlocals.get("old_hook")
         sys.excepthook = wrapped or sys.__excepthook__
+
+
+def _await_reapers() -> None:
+    """A thread that returns from torch's C++ code while Python shuts down aborts the process."""
+    deadline = time.monotonic() + REAP_S
+    for thread in threading.enumerate():
+        if thread.name == REAPER and thread.is_alive():
+            thread.join(deadline - time.monotonic())
 
 
 def _keep_forever(groups: list[dist.ProcessGroup]) -> None:
