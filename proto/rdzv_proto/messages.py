@@ -157,7 +157,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     unread: bool = False
     """The script is no file that the agent could read, so `calls_elastic` says nothing."""
     missing: bool = False
-    """The script is a file that does not exist, so the workers will fail at once."""
+    """The script does not exist or cannot start, so the workers will fail at once."""
 
 
 class Allocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -17,6 +17,7 @@ VARIABLE = r"\bRDZV_[A-Z_]*[A-Z]\b"
 TORCHRUN_FLAGS = {
     "--local-addr",
     "--max-restarts",
+    "--no-python",
     "--signals-to-handle",
     "--monitor-interval",
     "--nnodes",

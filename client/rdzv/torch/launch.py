@@ -1,5 +1,6 @@
 """Chooses the run id, and describes the launch (user, script, job) that a node belongs to."""
 
+import ast
 import contextlib
 import hashlib
 import importlib.util
@@ -12,6 +13,7 @@ import re
 import secrets
 import shutil
 import sys
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -38,6 +40,8 @@ SHUTDOWN_S = 30.0
 
 _SHELLS = ("sh", "bash", "dash", "zsh")
 
+_SHELL_LINE = re.compile(rf"#!.*\b(?:{'|'.join(_SHELLS)})\b".encode())
+
 _PLAIN = (str, int, float, os.PathLike)
 
 _random_run_ids: set[str] = set()
@@ -55,6 +59,8 @@ class Command(NamedTuple):
     """The script and arguments do not identify the job, so equal commands may be different jobs."""
     file: str = ""
     """The file that the workers need, if that is known."""
+    defect: str = ""
+    """Why the script cannot start although it exists."""
 
 
 def find_command() -> Command:
@@ -105,37 +111,60 @@ def of_entrypoint(entrypoint: Callable[..., object] | str, args: Sequence[object
 
 
 def _of_program(program: str, words: list[str]) -> Command:
-    pythons = (sys.executable, os.environ.get("PYTHON_EXEC"))
-    if program in pythons or os.path.basename(program).startswith("python"):
-        match _without_python_options(words):
-            case ["-m", module, *arguments]:
-                top = module.partition(".")[0]
-                local = os.path.isdir(top) or os.path.isfile(f"{top}.py")
-                name = os.path.abspath(module) if local else module
-                file = _module_file(module)
-                is_here = os.path.isfile(file) or os.path.isfile(os.path.join(top, "__init__.py"))
-                if program != sys.executable and not (local and is_here):
-                    file = ""  # Another interpreter has other packages.
-                return Command(name, arguments, file=file)
-            case [script, *arguments] if not script.startswith("-"):
-                return _of_script(script, arguments)
-            case _:
-                pass
-    if os.path.basename(program) in _SHELLS:
-        match list(itertools.dropwhile(re.compile(r"-[elux]+").fullmatch, words)):
-            case [script, *arguments] if not script.startswith(("-", "+")):
-                # bash also looks in PATH, even for a file that is not executable.
-                elsewhere = None if os.path.exists(script) else shutil.which(script, os.F_OK)
-                return _of_script(elsewhere or script, arguments)
-            case _:
-                pass
+    name, pythons = os.path.basename(program), (sys.executable, os.environ.get("PYTHON_EXEC"))
+    if program in pythons or name.startswith("python"):
+        return _of_python(program, words) or _of_executable(program, words)
+    if name in _SHELLS:
+        return _of_shell(words) or _of_executable(program, words)
+    return _of_executable(program, words)
+
+
+def _of_python(python: str, words: list[str]) -> Command | None:
+    match _without_python_options(words):
+        case ["-m", module, *arguments]:
+            top = module.partition(".")[0]
+            local = os.path.isdir(top) or os.path.isfile(f"{top}.py")
+            name = os.path.abspath(module) if local else module
+            file = _module_file(module)
+            is_here = os.path.isfile(file) or os.path.isfile(os.path.join(top, "__init__.py"))
+            if python != sys.executable and not (local and is_here):
+                file = ""  # Another interpreter has other packages.
+            return Command(name, arguments, file=file)
+        case [script, *arguments] if not script.startswith("-"):
+            defect = "is for a shell, so it needs --no-python" if _is_for_a_shell(script) else ""
+            return _of_script(script, arguments)._replace(defect=defect)
+        case _:
+            return None
+
+
+def _is_for_a_shell(script: str) -> bool:
+    """Some scripts begin as a shell's, only to start themselves again in the right Python."""
+    text = text_of(script)
+    if script.endswith(".sh") or _SHELL_LINE.match(text):
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                ast.parse(text)
+        except (SyntaxError, ValueError):
+            return True
+    return False
+
+
+def _of_shell(words: list[str]) -> Command | None:
+    match list(itertools.dropwhile(re.compile(r"-[elux]+").fullmatch, words)):
+        case [script, *arguments] if not script.startswith(("-", "+")):
+            # bash also looks in PATH, even for a file that is not executable.
+            elsewhere = None if os.path.exists(script) else shutil.which(script, os.F_OK)
+            return _of_script(elsewhere or script, arguments)
+        case _:
+            return None
+
+
+def _of_executable(program: str, words: list[str]) -> Command:
     if found := shutil.which(program):
         return _of_script(found, words)
-    command = _of_script(program, words)
-    if os.path.exists(program):  # It cannot start, so it gets a name that no file has.
-        where = "" if os.sep in program else " in PATH"
-        return command._replace(file=f"{program} (as an executable{where})")
-    return command
+    defect = "is not executable" if os.sep in program else "is not in PATH. Put ./ before it"
+    return _of_script(program, words)._replace(defect=defect if os.path.exists(program) else "")
 
 
 def _without_python_options(words: list[str]) -> list[str]:
@@ -204,8 +233,9 @@ def identify(
     if chosen:
         run_id = _choose_run_id(job, alone=max_nodes == 1)
     folder, text = _folder(), text_of(command.file or command.script)
-    if missing := bool(command.file) and not os.path.exists(command.file):
-        log.warning("rdzv[%s] the script %r does not exist on this node", run_id, command.file)
+    is_absent = bool(command.file) and not os.path.exists(command.file)
+    if defect := command.defect or ("does not exist on this node" if is_absent else ""):
+        log.warning("rdzv[%s] the script %r %s", run_id, command.file, defect)
     return run_id, Launch(
         user=_name(user_name()),
         script=_name(command.script),
@@ -218,7 +248,7 @@ def identify(
         opaque=command.opaque or not folder,
         calls_elastic=bool(_CALLS_ELASTIC.search(text)),
         unread=not text,
-        missing=missing,
+        missing=bool(defect),
     )
 
 

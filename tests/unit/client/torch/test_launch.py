@@ -83,7 +83,7 @@ def run_script_path() -> None:
 
 
 def test_all_ways_to_start_a_script_are_one_command() -> None:
-    expected = (os.path.abspath("train.py"), ["--lr=1"], False, os.path.abspath("train.py"))
+    expected = Command(os.path.abspath("train.py"), ["--lr=1"], file=os.path.abspath("train.py"))
     assert of_entrypoint(sys.executable, ["-u", "train.py", "--lr=1"]) == expected
     assert of_entrypoint("python3", ["./train.py", "--lr=1"]) == expected
     for flags in ("-X faulthandler", "-uO -Wignore", "-W error -u -Xdev"):
@@ -210,3 +210,20 @@ def test_a_shell_script_that_cannot_start_is_missing(
         Path(file).touch()
     program, *arguments = words.split()
     assert of("job", command=of_entrypoint(program, arguments))[1].missing == is_missing
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_missing"),
+    [
+        ("run.sh", 'exec python train.py "$@"', True),
+        ("run", "#!/usr/bin/env bash\npython train.py", True),
+        ("run", '#!/bin/sh\n"exec" "python" "$0"\nimport re; re.compile("\\d")', False),
+        ("train.py", "#!/usr/bin/env python\nsyntax of a newer Python", False),
+    ],
+)
+def test_a_shell_script_that_is_given_to_python_is_missing(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str, text: str, is_missing: bool
+) -> None:
+    (script := tmp_path / name).write_text(text)
+    launch = of("job", command=of_entrypoint(sys.executable, ["-u", str(script)]))[1]
+    assert launch.missing == ("needs --no-python" in caplog.text) == is_missing
