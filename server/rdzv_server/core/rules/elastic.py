@@ -29,8 +29,11 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
     """Learn from a join with ready workers, or tell a node without workers to start them."""
     join = member.join
     if join is not None and join.workers == "ready" and join.launch is not None:
-        _learn(tables, run, [join.launch])
-        note_return(tables, run, member)
+        if refusal := _other_script(tables, run, member, join.launch):
+            generations.refuse_join(tables, run, member, refusal.reply())
+        else:
+            _learn(tables, run, [join.launch])
+            note_return(tables, run, member)
     elif not member.warm:
         member.has_state = False
         history.workers_failed(tables, run, member, reason)
@@ -43,6 +46,30 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
             if not run.warm_up_in_doubt and _is_other_command(run, join.launch):
                 _weigh_other_command(tables, run)
         _ask_to_warm_up(tables, run, member)
+
+
+def _other_script(tables: Tables, run: Run, member: Member, launch: msg.Launch) -> Refused | None:
+    """Refuse a node whose workers would refuse the state, before the job relies on it.
+
+    This waits for the end of the warm-up, since the user may be stopping the old job node by node.
+    """
+    known = run.elastic_launches
+    is_handed_over = run.policy is not None and run.policy.max_nodes > 1
+    if not (known and is_handed_over) or member.seat is not None:
+        return None
+    # Behind a wrapper or `-m`, only the workers know the name of their script.
+    if not all(one.calls_elastic and one.script.endswith(".py") for one in (launch, *known)):
+        return None
+    if _file_name(launch) in map(_file_name, known):
+        return None
+    if all(one.session.may_be_dead(tables.t) for one in _holders(run)):
+        return None
+    return Refused(
+        ErrorCode.POLICY_MISMATCH,
+        launches.report(tables, run, member.session, launch, known[0]),
+        "Its state goes only to a script of the same name. To start anew, stop all nodes before "
+        "you start the first one, or use a new --rdzv-id.",
+    )
 
 
 def _fell_out_of_a_pause(run: Run, member: Member) -> bool:
@@ -175,7 +202,7 @@ def _ask_to_warm_up(tables: Tables, run: Run, member: Member) -> None:
 
 
 def _is_elastic(run: Run, launch: msg.Launch) -> bool:
-    """An elastic script of another name will be refused the state. In a warm-up it fails alone."""
+    """An elastic script of another name cannot get the state. After a warm-up it fails alone."""
     return any(launch.calls_elastic or _runs_alike(launch, known) for known in run.elastic_launches)
 
 

@@ -236,7 +236,7 @@ def foreign_spares(
             continue
         left_over = _ran_in(run.generation, spare) and not _ran_in(run.generation, launch)
         if left_over or spare.script != launch.script or not agrees:
-            text = _report(tables, run, member.session, spare, launch)
+            text = report(tables, run, member.session, spare, launch)
             if not agrees:
                 text += ", and their --nnodes or --rdzv-conf differ"
             advice = f"A spare needs the command and the settings of its job. {_OWN_ID}"
@@ -254,7 +254,7 @@ def check_exclusive(tables: Tables, run: Run, session: Session, launch: Launch |
     if present is not None and not same_command(launch, present):
         advice = f"{_OWN_ID} If these nodes are one job, give them the same one."
         raise Refused(
-            ErrorCode.POLICY_MISMATCH, _report(tables, run, session, launch, present), advice
+            ErrorCode.POLICY_MISMATCH, report(tables, run, session, launch, present), advice
         )
 
 
@@ -308,7 +308,7 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]] | None:
     advice = f"{_OWN_ID} If this node is a spare of that job, add --rdzv-conf=spare=yes."
     refused = []
     for member, launch in [first, *foreign]:
-        text = _report(tables, run, member.session, launch, generation.launches[0])
+        text = report(tables, run, member.session, launch, generation.launches[0])
         text += ", and the run is full"
         refused.append((member, Refused(ErrorCode.POLICY_MISMATCH, text, advice)))
     return refused
@@ -355,7 +355,7 @@ def _possibly_same(launch: Launch, other: Launch) -> bool:
     return same_command(launch, other)
 
 
-def _report(tables: Tables, run: Run, session: Session, launch: Launch, present: Launch) -> str:
+def report(tables: Tables, run: Run, session: Session, launch: Launch, present: Launch) -> str:
     """Log that two launches met, and return the sentence that names both."""
     text = (
         f"run {run.id!r} is in use by another launch, {_describe(present)}; "

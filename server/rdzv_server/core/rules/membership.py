@@ -249,8 +249,10 @@ def admit_successors(tables: Tables, run: Run) -> bool:
         generations.turn_away(tables, run, member)
         policy, finishing = run.policy, run.live is not None and run.live.finished
         _replay(tables, member)
-        # A join that is refused, begins a job or meets an ending one may look at every member.
-        plain = member.session.member is not None and run.policy is policy and not finishing
+        # A join may look at every member if it is refused, begins a job, or meets one that is
+        # ending or elastic.
+        looks = finishing or run.elastic_launches
+        plain = member.session.member is not None and run.policy is policy and not looks
         left -= 1 if plain else 1 + len(run.members) // MEMBERS_PER_REPLAY
     return member is not None
 

@@ -365,6 +365,20 @@ def test_successors_that_are_refused_make_the_portion_smaller() -> None:
     assert not lab.run().successors
 
 
+def test_successors_that_meet_an_elastic_job_make_the_portion_smaller() -> None:
+    lab, count = Lab(), 400
+    first, last = (lab.node("host", node_id=one, rules=policy(2)).join() for one in "ab")
+    first.leave("failed")
+    for number in range(count):
+        launch = msg.Launch(script="s", arguments=b"1" if number else b"", calls_elastic=True)
+        node = lab.node("host", node_id=f"n{number}", rules=policy(count + 1))
+        node.join(launch=launch, workers="stopped" if number else "ready")
+    last.leave("failed")
+    assert 0 < count - len(lab.run().successors) < 10
+    lab.advance(1)
+    assert not lab.run().successors
+
+
 def test_a_stranger_at_the_workers_store_costs_the_same_in_any_world() -> None:
     def lines(count: int) -> int:
         lab, names = Lab(Settings(guarded=True)), map(str, range(count))

@@ -150,6 +150,50 @@ def test_other_arguments_warm_up_beside_a_node_that_would_have_to_start_again(
     assert (new.code is ErrorCode.WARM_UP_FIRST) == (other in ("a newcomer", "a spare"))
 
 
+@pytest.mark.parametrize("spare", [False, True])
+@pytest.mark.parametrize(
+    ("known", "new", "case", "is_refused"),
+    [
+        ("/a/train.py", "/a/copy.py", "", True),
+        ("/a/train.py", "/b/train.py", "", False),
+        ("/a/train.py", "/a/pkg.train", "", False),
+        ("/a/run.sh", "/a/train.py", "", False),
+        ("/a/train.py", "/a/copy.py", "a wrapper", False),
+        ("/a/train.py", "/a/copy.py", "the holder is silent", False),
+        ("/a/train.py", "/a/copy.py", "the holder saves", False),
+    ],
+)
+def test_a_script_that_cannot_get_the_state_is_refused_before_it_gets_a_rank(
+    lab: Lab, known: str, new: str, case: str, is_refused: bool, spare: bool
+) -> None:
+    a, b = lab.nodes("a", "b", rules=policy(2))
+    for node in (a, b):
+        node.join(workers="ready", launch=msg.Launch(script=known, calls_elastic=True))
+    for node in (a, b):
+        node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+    if not spare:
+        b.leave("failed")
+    for node in (a, b)[: 1 + spare]:
+        if case == "the holder saves":
+            node.ask(msg.Saving(for_ms=60_000))
+    if case == "the holder is silent":
+        lab.advance(0.6 * lab.run().members["a"].session.lease_s)
+    launch = msg.Launch(script=new, calls_elastic=case != "a wrapper", spare=spare)
+    c = lab.node("c", rules=policy(2)).join(workers="starting", launch=launch)
+    assert c.answer is None
+    c.join(workers="ready", launch=launch)
+    assert (c.code is ErrorCode.POLICY_MISMATCH) == is_refused
+    assert not (is_refused and launch in lab.run().elastic_launches)
+
+
+def test_a_spare_of_a_single_node_may_run_another_script(lab: Lab) -> None:
+    own = msg.Launch(script="a.py", calls_elastic=True)
+    other = replace(own, script="b.py", spare=True)
+    a = lab.node("a", rules=policy(1)).join(workers="ready", launch=own)
+    a.ask(msg.WorkersUp(fence=a.live_fence(), elastic=True))
+    assert lab.node("b", rules=policy(1)).join(workers="ready", launch=other).answer is None
+
+
 def test_another_script_does_not_warm_up_for_a_state_that_is_only_saved(lab: Lab) -> None:
     a, b = training(lab, policy(2), "a", "b")
     a.ask(msg.Saving(for_ms=60_000))
