@@ -5,7 +5,6 @@ import contextlib
 import hashlib
 import importlib.util
 import inspect
-import itertools
 import json
 import logging
 import os
@@ -120,7 +119,7 @@ def _of_program(program: str, words: list[str]) -> Command:
 
 
 def _of_python(python: str, words: list[str]) -> Command | None:
-    match _without_python_options(words):
+    match _without_options(words, flags="uOBbqsE", with_value="XW"):
         case ["-m", module, *arguments]:
             top = module.partition(".")[0]
             local = os.path.isdir(top) or os.path.isfile(f"{top}.py")
@@ -151,7 +150,7 @@ def _is_for_a_shell(script: str) -> bool:
 
 
 def _of_shell(words: list[str]) -> Command | None:
-    match list(itertools.dropwhile(re.compile(r"-[elux]+").fullmatch, words)):
+    match _without_options(words, flags="elux", with_value="o"):
         case [script, *arguments] if not script.startswith(("-", "+")):
             # bash also looks in PATH, even for a file that is not executable.
             elsewhere = None if os.path.exists(script) else shutil.which(script, os.F_OK)
@@ -167,11 +166,13 @@ def _of_executable(program: str, words: list[str]) -> Command:
     return _of_script(program, words)._replace(defect=defect if os.path.exists(program) else "")
 
 
-def _without_python_options(words: list[str]) -> list[str]:
-    """Skip only those that change neither which script runs, nor where Python looks for it."""
-    if words and re.fullmatch(r"-[uOBbq]+|-[XW].+", words[0]):
-        return _without_python_options(words[1:])
-    return _without_python_options(words[2:]) if words[:1] in (["-X"], ["-W"]) else words
+def _without_options(words: list[str], flags: str, with_value: str) -> list[str]:
+    """Skip the options with these letters. Others may change which script runs."""
+    if words and re.fullmatch(rf"-[{flags}]*[{with_value}]", words[0]):
+        return _without_options(words[2:], flags, with_value)
+    if words and re.fullmatch(rf"-[{flags}]*([{flags}]|[{with_value}].+)", words[0]):
+        return _without_options(words[1:], flags, with_value)
+    return words
 
 
 def _of_script(path: str, arguments: Sequence[str]) -> Command:

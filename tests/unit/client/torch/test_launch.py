@@ -84,7 +84,8 @@ def run_script_path() -> None:
 
 def test_all_ways_to_start_a_script_are_one_command() -> None:
     expected = Command(os.path.abspath("train.py"), ["--lr=1"], file=os.path.abspath("train.py"))
-    assert of_entrypoint(sys.executable, ["-u", "train.py", "--lr=1"]) == expected
+    for flags in ("-u", "-s", "-uW ignore", "-uWignore -X dev"):
+        assert of_entrypoint(sys.executable, [*flags.split(), "train.py", "--lr=1"]) == expected
     assert of_entrypoint("python3", ["./train.py", "--lr=1"]) == expected
     for flags in ("-X faulthandler", "-uO -Wignore", "-W error -u -Xdev"):
         assert of_entrypoint("python3", [*flags.split(), "train.py", "--lr=1"]) == expected
@@ -190,6 +191,8 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
         ("bash rnu.sh", True),
         ("/bin/sh ./rnu.sh run.sh", True),
         ("bash -ex -u rnu.sh", True),
+        ("bash -euo pipefail rnu.sh", True),
+        ("bash -o errexit run.sh", False),
         ("run.sh", True),
         ("./run.sh", True),
         ("bash run.sh rnu.sh", False),
