@@ -29,9 +29,7 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
     """Learn from a join with ready workers, or tell a node without workers to start them."""
     join = member.join
     if join is not None and join.workers == "ready" and join.launch is not None:
-        if refusal := _other_script(tables, run, member, join.launch):
-            generations.refuse_join(tables, run, member, refusal.reply())
-        else:
+        if not _refuse_other_script(tables, run, member):
             _learn(tables, run, [join.launch])
             note_return(tables, run, member)
     elif not member.warm:
@@ -45,31 +43,44 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
             _forget_without_witness(tables, run)
             if not run.warm_up_in_doubt and _is_other_command(run, join.launch):
                 _weigh_other_command(tables, run)
+            _refuse_other_script(tables, run, member)
         _ask_to_warm_up(tables, run, member)
 
 
-def _other_script(tables: Tables, run: Run, member: Member, launch: msg.Launch) -> Refused | None:
-    """Refuse a node whose workers would refuse the state, before the job relies on it.
-
-    This waits for the end of the warm-up, since the user may be stopping the old job node by node.
-    """
-    known = run.elastic_launches
+def _refuse_other_script(tables: Tables, run: Run, member: Member) -> bool:
+    """Keep out a newcomer that would cost the job its state. Return True if it was refused."""
+    join, known = member.join, run.elastic_launches
+    if not (join and join.launch and known) or member.seat is not None:
+        return False
     is_handed_over = run.policy is not None and run.policy.max_nodes > 1
-    if not (known and is_handed_over) or member.seat is not None:
-        return None
+    if not is_handed_over or _file_name(join.launch) in map(_file_name, known):
+        return False
+    if not (advice := _why_not(run, join.workers, join.launch)):
+        return False
+    if all(one.drain or one.session.may_be_dead(tables.t) for one in _holders(run)):
+        return False
+    text = launches.report(tables, run, member.session, join.launch, known[0])
+    anew = "To start anew, stop all nodes before you start the first one, or use a new --rdzv-id."
+    refusal = Refused(ErrorCode.POLICY_MISMATCH, text, f"{advice} {anew}")
+    generations.refuse_join(tables, run, member, refusal.reply())
+    return True
+
+
+def _why_not(run: Run, workers: msg.WorkerStage, launch: msg.Launch) -> str:
+    """Say why a script of another name cannot join, if it cannot.
+
+    An elastic one may warm up first, since the user may be stopping the old job node by node.
+    """
+    if workers == "stopped" and not _can_warm_up(run, launch):
+        return (
+            "That job is elastic, and this node would restart it. If this command starts the "
+            "job's script, add --rdzv-conf=elastic=yes."
+        )
     # Behind a wrapper or `-m`, only the workers know the name of their script.
-    if not all(one.calls_elastic and one.script.endswith(".py") for one in (launch, *known)):
-        return None
-    if _file_name(launch) in map(_file_name, known):
-        return None
-    if all(one.session.may_be_dead(tables.t) for one in _holders(run)):
-        return None
-    return Refused(
-        ErrorCode.POLICY_MISMATCH,
-        launches.report(tables, run, member.session, launch, known[0]),
-        "Its state goes only to a script of the same name. To start anew, stop all nodes before "
-        "you start the first one, or use a new --rdzv-id.",
-    )
+    scripts = launch, *run.elastic_launches
+    if workers == "ready" and all(s.calls_elastic and s.script.endswith(".py") for s in scripts):
+        return "That job is elastic, so all its scripts need the same name."
+    return ""
 
 
 def _fell_out_of_a_pause(run: Run, member: Member) -> bool:
@@ -194,11 +205,15 @@ def _ask_to_warm_up(tables: Tables, run: Run, member: Member) -> None:
         return
     if run.warm_up_in_doubt and _is_other_command(run, join.launch):
         return
-    # Workers without a script cannot train alone. In a warm-up, their failure disturbs nobody.
-    if join.launch.missing or _is_elastic(run, join.launch):
+    if _can_warm_up(run, join.launch):
         refusal = Refused(ErrorCode.WARM_UP_FIRST, f"run {run.id!r} is elastic").reply()
         generations.refuse_join(tables, run, member, refusal)
         tables.touch(run)
+
+
+def _can_warm_up(run: Run, launch: msg.Launch) -> bool:
+    """Workers without a script cannot train alone. In a warm-up, their failure disturbs nobody."""
+    return launch.missing or _is_elastic(run, launch)
 
 
 def _is_elastic(run: Run, launch: msg.Launch) -> bool:

@@ -186,6 +186,32 @@ def test_a_script_that_cannot_get_the_state_is_refused_before_it_gets_a_rank(
     assert not (is_refused and launch in lab.run().elastic_launches)
 
 
+@pytest.mark.parametrize(
+    "case", ["", "elastic=no", "elastic=yes", "the name is known", "drained", "silent", "saves"]
+)
+def test_another_script_does_not_restart_a_job_whose_state_is_alive(lab: Lab, case: str) -> None:
+    rules = policy(2, below_min="wait")
+    a, b = training(lab, rules, "a", "b")
+    b.leave("failed")
+    if case == "saves":
+        a.ask(msg.Saving(for_ms=60_000))
+    else:
+        join(a)
+    if case == "drained":
+        lab.send(lab.admin(), 2, msg.Drain(run=RUN, nodes=["a"], force=True))
+    if case == "silent":
+        lab.advance(0.6 * lab.run().members["a"].session.lease_s)
+    stages: dict[str, msg.WorkerStage] = {"elastic=no": "ordinary", "elastic=yes": "starting"}
+    name = "train.py" if case == "the name is known" else "config.yaml"
+    c = lab.node("c", rules=rules)
+    c.join(workers=stages.get(case, "stopped"), launch=msg.Launch(script=name, arguments=b"x"))
+    assert c.code is (None if case else ErrorCode.POLICY_MISMATCH)
+    if not case:
+        c.leave("failed")
+        join(lab.node("d", rules=rules))
+        assert a.assignment.elastic
+
+
 def test_a_spare_of_a_single_node_may_run_another_script(lab: Lab) -> None:
     own = msg.Launch(script="a.py", calls_elastic=True)
     other = replace(own, script="b.py", spare=True)
