@@ -25,6 +25,7 @@ from rdzv_server.core.rules import (
     refused_nodes,
     rights,
     sessions,
+    silence,
     tcpstore,
     waits,
 )
@@ -199,6 +200,11 @@ class Coordinator:
         """Return the run whose deadline is due next, or an empty text for one of no run."""
         self.begin(now)
         return self.tables.deadlines.first_due(self.tables.t)
+
+    def note_old_input(self, conn: int, age_s: float) -> None:
+        """Say that the next requests have waited, and that the peer's last packet is this old."""
+        if (connection := self.tables.connections.get(conn)) and connection.session is not None:
+            silence.note_old_input(self.tables, connection.session, age_s)
 
     def postpone(self, run: str, delay_s: float) -> None:
         """Let the deadlines of a run wait, because they have cost more than its share."""

@@ -96,6 +96,9 @@ class Host(Protocol):
     def lost(self, connection: "Connection", reason: str) -> None:
         """Remove a connection from the core, even if its socket is still draining."""
 
+    def note_old_input(self, stream: Stream) -> None:
+        """Announce that its next requests have waited in the server."""
+
     def received(self, connection: "Connection", request_id: int, message: msg.AnyRequest) -> None:
         """Pass a request to the core. `Pace.begin` must have been called."""
 
@@ -166,9 +169,8 @@ class Connection(FrameStream):
             self._pause(PAUSE_S)
 
     def resume(self) -> None:
-        """Resume reading, unless too many requests are waiting.
-
-        In that case the peer's heartbeats stay unread, so it is reported as alive."""
+        """Read on, unless too many requests wait. Those hide its heartbeats, so it is alive."""
+        self._host.note_old_input(self)
         if self.postponed is not None and self.postponed.full and not self._ignoring_input:
             self._pace.later(PAUSE_S, self.resume)
             self._host.handle(events.PeerActive(self.conn))
@@ -432,6 +434,7 @@ class Connection(FrameStream):
         return ""
 
     def take_postponed(self, body: bytes) -> None:
+        self._host.note_old_input(self)
         self._host.received(self, *self.codec.decode_request(body))
         self._recount_input()
 

@@ -279,6 +279,10 @@ class Server:
     def shared_store(self, conn: int) -> Stream | None:
         return StoreConnection(self, conn, SHARED) if self._tcpstore else None
 
+    def note_old_input(self, stream: Stream) -> None:
+        if self.core.run_of(stream.conn):  # A crowd of strangers must not cost system calls.
+            self.core.note_old_input(stream.conn, stream.last_packet_age_s)
+
     def received(self, connection: Connection, request_id: int, message: msg.AnyRequest) -> None:
         commit = self._group_commit
         reply = self.core.request(connection.conn, request_id, message, not commit.clean)

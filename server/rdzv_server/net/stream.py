@@ -7,6 +7,7 @@ does not read it is dropped.
 import asyncio
 import contextlib
 import socket
+import struct
 import sys
 from collections import deque
 from collections.abc import Callable
@@ -62,6 +63,9 @@ keep that memory and a store's port while the peer stays without reading, outsid
 
 _DELIVERED = slice(192, 196)
 """The place of `tcpi_delivered` in Linux's `struct tcp_info`, which only ever grows at its end."""
+
+_AGES_MS = struct.Struct("52xII")
+"""The places of `tcpi_last_data_recv` and `tcpi_last_ack_recv` in the same struct."""
 
 
 def discard(transport: asyncio.Transport | None, data: bytes) -> None:
@@ -180,11 +184,20 @@ class Stream(Abortable):
     @property
     def delivered_packets(self) -> int:
         """Packets that the peer has acknowledged, in any order. Only Linux tells."""
+        return int.from_bytes(self._tcp_info(_DELIVERED.stop)[_DELIVERED], sys.byteorder)
+
+    @property
+    def last_packet_age_s(self) -> float:
+        """How long ago the peer's last packet came. Only Linux tells, and elsewhere this is 0."""
+        ages_ms: tuple[int, int] = _AGES_MS.unpack(self._tcp_info(_AGES_MS.size))
+        return min(ages_ms) / 1000
+
+    def _tcp_info(self, size: int) -> bytes:
+        info = b""
         if self._transport is not None and (sock := self._transport.get_extra_info("socket")):
             with contextlib.suppress(OSError, AttributeError, ValueError):
-                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _DELIVERED.stop)
-                return int.from_bytes(info[_DELIVERED], sys.byteorder)
-        return 0
+                info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size)
+        return info.ljust(size, b"\0")
 
     @property
     def awaits_turn(self) -> bool:

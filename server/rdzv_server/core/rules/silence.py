@@ -141,6 +141,11 @@ def joined(tables: Tables, session: Session) -> None:
         _end(tables)
 
 
+def note_old_input(tables: Tables, session: Session, age_s: float) -> None:
+    """A queue of requests keeps its session alive, but does not show that the network works."""
+    session.old_input = None if age_s < JUST_NOW_S else (tables.t + JUST_NOW_S, tables.t - age_s)
+
+
 def cut_off_s(tables: Tables) -> float:
     """Return for how long the server has been cut off, or 0 if it is not."""
     since = tables.silence.since
@@ -249,7 +254,7 @@ def _last_heard_at(tables: Tables, lease_s: float = math.inf) -> float:
     heard_at = -math.inf
     for one in _witnesses(tables):
         longer_s = max(0.0, one.lease_s - lease_s) if one.seen_since_start else 0.0
-        heard_at = max(heard_at, one.heard_at - longer_s / HEARTBEATS_PER_LEASE)
+        heard_at = max(heard_at, one.arrived_at - longer_s / HEARTBEATS_PER_LEASE)
         if tables.t - heard_at < JUST_NOW_S:
             break
     return heard_at
@@ -262,10 +267,10 @@ def _note_exchanges(tables: Tables) -> None:
     """
     state = tables.silence
     for one in _witnesses(tables):
-        if one.seen_since_start and one.heard_at >= one.sampled_at + EXCHANGE_S:
+        if one.seen_since_start and one.arrived_at >= one.sampled_at + EXCHANGE_S:
             state.exchanged_at = max(state.exchanged_at, one.sampled_at)
-            one.sampled_at = one.heard_at
-        if state.since is None and tables.t - one.heard_at < JUST_NOW_S:
+            one.sampled_at = one.arrived_at
+        if state.since is None and tables.t - one.arrived_at < JUST_NOW_S:
             break
 
 

@@ -77,7 +77,9 @@ class Session:
     attempt: int = 0
     heard_at: float = 0.0
     sampled_at: float = -math.inf
-    """An earlier value of `heard_at`."""
+    """An earlier value of `arrived_at`."""
+    old_input: tuple[float, float] | None = None
+    """Until the first of these times, what is heard had arrived by the second."""
     peer_host: str = ""
     local_host: str = ""
     grant: Grant = EVERYTHING
@@ -137,6 +139,14 @@ class Session:
     def suspect(self) -> bool:
         """True while the session has no connection."""
         return self.dropped_at is not None
+
+    @property
+    def arrived_at(self) -> float:
+        """When it last got through to the server. A request may be heard long after that."""
+        old = self.old_input
+        return (
+            self.heard_at if old is None or self.heard_at > old[0] else min(self.heard_at, old[1])
+        )
 
     def may_be_dead(self, now: float) -> bool:
         """A machine that loses power closes no connection. It only misses its heartbeats."""

@@ -278,6 +278,24 @@ async def test_a_session_that_is_not_read_counts_as_alive(rig: Rig, disk: Mock) 
         assert await node.until(msg.Done) == msg.Done(revision=number)
 
 
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_l7_a_request_that_has_waited_is_as_old_as_its_peers_last_packet(
+    rig: Rig, disk: Mock, monkeypatch: pytest.MonkeyPatch, is_paused: bool
+) -> None:
+    node = await rig.node("a", 60)
+    (end,), (session,) = rig.server._connections.values(), rig.server.tables.sessions.values()
+    disk.commit.side_effect = StorageError("no room", "io")
+    for _ in range(6):
+        node.send(msg.KvSet(key="k", value=VALUE if is_paused else bytes(15_000)))
+    if not is_paused:
+        await node.beat()
+    await until(lambda: end.postponed is not None and end.postponed.full == is_paused)
+    monkeypatch.setattr(stream.Stream, "last_packet_age_s", 30.0)
+    if not is_paused:
+        disk.commit.side_effect = None
+    await until(lambda: session.arrived_at < session.heard_at - 20)
+
+
 async def test_answers_that_one_write_releases_are_encoded_as_they_are_read(rig: Rig) -> None:
     writer, gone, *readers = [await rig.node(name, 60) for name in "abcdef"]
     for peer in (gone, *readers):

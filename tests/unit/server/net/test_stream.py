@@ -116,6 +116,17 @@ async def test_a_stream_counts_the_packets_that_have_arrived(link: Link) -> None
     assert ANSWER_BYTES >> 17 < link.peer.delivered_packets - before < ANSWER_BYTES >> 9
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
+async def test_a_stream_knows_how_long_its_peer_has_been_silent(link: Link) -> None:
+    await until(lambda: link.peer.last_packet_age_s > 0.3)
+
+    def is_renewed_by_an_acknowledgement() -> bool:
+        link.write(b"a")
+        return link.peer.last_packet_age_s < 0.3
+
+    await until(is_renewed_by_an_acknowledgement)
+
+
 @given(st.lists(st.integers(0, 3 * PIECE_BYTES) | st.integers(0, 300), max_size=12))
 def test_pieces_hold_all_output_in_order_and_none_is_too_large(sizes: list[int]) -> None:
     parts = [os.urandom(size) for size in sizes]

@@ -34,6 +34,21 @@ def test_l7_a_job_outlives_an_outage_of_the_servers_network(lab: Lab, nodes: lis
     assert not lab.reported("generation_ended")
 
 
+@pytest.mark.parametrize("still_sends", [False, True])
+def test_l7_requests_that_waited_in_the_server_do_not_hide_an_outage(
+    lab: Lab, nodes: list[Node], still_sends: bool
+) -> None:
+    tenant = lab.node("tenant", run="other", peer="10.0.2.1", lease_s=3600, rules=policy(1)).join()
+    for number in range(1, 50):
+        lab.advance(0.5)
+        lab.core.note_old_input(tenant.wire.conn, 0.0 if still_sends else 0.5 * number)
+        tenant.beat()
+    assert bool(lab.reported("generation_ended")) == still_sends
+    lab.advance(2)
+    beat_all(lab, [tenant], 10)
+    assert lab.reported("generation_ended")
+
+
 @pytest.mark.parametrize("comes", [True, False])
 def test_a_join_times_out_only_when_the_missing_nodes_could_have_come(
     lab: Lab, comes: bool
