@@ -142,12 +142,13 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
     away = {m for m in staying if seated and m.session.may_be_dead(tables.t)}
     size = _next_size(tables, run, policy, staying - away)
     timeout = words.seconds(policy.join_timeout_ms / 1000)
-    if not size and not ask.force and (ranked or _next_size(tables, run, policy, counted)):
+    is_whole = ranked or _next_size(tables, run, policy, counted)
+    if not size and not ask.force and (is_whole or _ends_recovery(tables, run, policy, members)):
         why, action = "", "Start a spare first."
         if _next_size(tables, run, policy, staying):
             why = f", because it has no connection to {words.names(sorted(map(label, away)))}"
             action = "Try again in a few seconds, or start a spare."
-        elif run.counts.warming:
+        elif is_whole and run.counts.warming:
             action = "Try again when the spare has started its workers."
         raise Refused(
             ErrorCode.DRAIN_REFUSED,
@@ -176,6 +177,14 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
         unaided = "without torchrun, only once its scripts rejoin"
         return f"the run forms again now, with {words.nodes(size)} ({unaided})"
     return f"it takes effect at the run's next change, which then has {words.nodes(size)}"
+
+
+def _ends_recovery(tables: Tables, run: Run, policy: msg.Policy, members: list[Member]) -> bool:
+    """Return True if an elastic job waits only for workers that start, and needs these members."""
+    coming = _counted(run) | {m for m in run.members.values() if m.kind is Kind.WARMING}
+    if not (_holders(run) and _next_size(tables, run, policy, coming)):
+        return False
+    return not _next_size(tables, run, policy, coming - set(members))
 
 
 def _growth(

@@ -520,3 +520,23 @@ def test_an_undrained_node_stands_by_if_another_scheduler_job_has_its_place(
         a.resume().join(launch=own, last=last)
     lab.advance(1)
     assert (b.rank, a.answer) == (0, None)
+
+
+@pytest.mark.parametrize("node", ["a", "c"])
+@pytest.mark.parametrize("has_spare", [False, True])
+def test_an_elastic_job_that_waits_for_starting_workers_keeps_its_minimum(
+    lab: Lab, node: str, has_spare: bool
+) -> None:
+    launch = msg.Launch(script="train.py")
+    a, b, c = (
+        one.join(workers="ready", launch=launch) for one in lab.nodes(*"abc", rules=policy(3))
+    )
+    for one in (a, b, c):
+        one.ask(msg.WorkersUp(fence=one.live_fence(), elastic=True))
+    c.join(workers="starting", launch=launch)
+    for one in (a, b):
+        one.join(workers="ready", launch=launch)
+    if has_spare:
+        lab.node("d", rules=policy(3)).join(workers="starting", launch=launch)
+    assert isinstance(drain(lab, node), msg.Error) != has_spare
+    assert effect(drain(lab, node, force=True))
