@@ -394,7 +394,7 @@ class ClientSession:
             left_ms = max(0, join.timeout_ms - reply.retry_after_ms)
             self._in_flight.amend(request_id, replace(join, timeout_ms=left_ms))
         self._put_off = (now + reply.retry_after_ms / 1000, request_id)
-        text = f"{reply.message}; no node of that job answers, so this node waits for its end"
+        text = f"{reply.message}; that job may be over, so this node waits for its end"
         self._events.append(msg.Notice(message=text))
 
     def _acknowledge(self) -> None:

@@ -10,10 +10,18 @@ from collections.abc import Iterable, Iterator
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules import generations, history, launches, roster
-from rdzv_server.core.state.refusal import Refused
+from rdzv_server.core.state.refusal import Refused, RefusedUnread
 from rdzv_server.core.state.runs import Generation, Run
-from rdzv_server.core.state.sessions import Kind, Member
+from rdzv_server.core.state.sessions import Kind, Member, Session
 from rdzv_server.core.state.tables import Tables
+
+STOPPING_S = 35.0
+"""A node that saves in its script's own signal handler looks like one that waits for a replacement.
+torchrun ends it after 30 s. Until then, another script may be the next job, and asks again.
+"""
+
+ASK_AGAIN_S = 2.0
+"""This is short beside the start of a job."""
 
 
 def note_training(tables: Tables, run: Run, generation: Generation) -> None:
@@ -29,9 +37,8 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
     """Learn from a join with ready workers, or tell a node without workers to start them."""
     join = member.join
     if join is not None and join.workers == "ready" and join.launch is not None:
-        if not _refuse_other_script(tables, run, member):
-            _learn(tables, run, [join.launch])
-            note_return(tables, run, member)
+        _learn(tables, run, [join.launch])
+        note_return(tables, run, member)
     elif not member.warm:
         member.has_state = False
         history.workers_failed(tables, run, member, reason)
@@ -43,27 +50,28 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
             _forget_without_witness(tables, run)
             if not run.warm_up_in_doubt and _is_other_command(run, join.launch):
                 _weigh_other_command(tables, run)
-            _refuse_other_script(tables, run, member)
         _ask_to_warm_up(tables, run, member)
 
 
-def _refuse_other_script(tables: Tables, run: Run, member: Member) -> bool:
-    """Keep out a newcomer that would cost the job its state. Return True if it was refused."""
-    join, known = member.join, run.elastic_launches
-    if not (join and join.launch and known) or member.seat is not None:
-        return False
+def check_script(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
+    """Refuse a newcomer that would cost the job its state."""
+    launch, known, member = ask.launch, run.elastic_launches, session.member
+    if launch is None or not known or (member is not None and member.seat is not None):
+        return
     is_handed_over = run.policy is not None and run.policy.max_nodes > 1
-    if not is_handed_over or _file_name(join.launch) in map(_file_name, known):
-        return False
-    if not (advice := _why_not(run, join.workers, join.launch)):
-        return False
+    if not is_handed_over or _file_name(launch) in map(_file_name, known):
+        return
+    if not (why := _why_not(run, ask.workers, launch)):
+        return
     if all(one.drain or one.session.may_be_dead(tables.t) for one in _holders(run)):
-        return False
-    text = launches.report(tables, run, member.session, join.launch, known[0])
+        return
+    text = launches.report(tables, run, session, launch, known[0])
+    if ask.workers == "stopped" and run.forming and tables.t < run.forming_at + STOPPING_S:
+        session.joining_until = tables.t + ASK_AGAIN_S + session.lease_s
+        action = f"{why} It may also be stopping, so try again soon."
+        raise RefusedUnread(ErrorCode.POLICY_MISMATCH, text, action, round(ASK_AGAIN_S * 1000))
     anew = "To start anew, stop all nodes before you start the first one, or use a new --rdzv-id."
-    refusal = Refused(ErrorCode.POLICY_MISMATCH, text, f"{advice} {anew}")
-    generations.refuse_join(tables, run, member, refusal.reply())
-    return True
+    raise Refused(ErrorCode.POLICY_MISMATCH, text, f"{why} {anew}")
 
 
 def _why_not(run: Run, workers: msg.WorkerStage, launch: msg.Launch) -> str:

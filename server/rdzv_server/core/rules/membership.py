@@ -71,6 +71,7 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
         launches.check_exclusive(tables, run, session, ask.launch)
     except Refused as mismatch:
         raise launches.put_off(tables, run, session, ask, mismatch) from None
+    elastic.check_script(tables, run, session, ask)
     live = run.live
     ahead = live is not None and _ahead_of_copy(tables, live.fence, ask.last)
     if live is not None and session.id in live.rank_of and not ahead:

@@ -9,8 +9,9 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.limits import REJOIN_S
 from rdzv_server.core.events import StorageTrouble
+from rdzv_server.core.rules.elastic import STOPPING_S
 from rdzv_server.core.rules.views import PROGRESS_S
-from tests.lab import RUN, Lab, Node, beat_all, policy, some
+from tests.lab import RUN, Lab, Node, beat_all, expect, policy, some
 
 TRAIN = msg.Launch(script="train.py")
 OTHER_ARGUMENTS = msg.Launch(script="train.py", arguments=b"other", calls_elastic=True)
@@ -172,7 +173,9 @@ def test_a_script_that_cannot_get_the_state_is_refused_before_it_gets_a_rank(
     for node in (a, b):
         node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
     if not spare:
-        b.leave("failed")
+        b.leave("drained")
+    if not spare and case != "the holder saves":
+        a.join(workers="ready", launch=msg.Launch(script=known, calls_elastic=True))
     for node in (a, b)[: 1 + spare]:
         if case == "the holder saves":
             node.ask(msg.Saving(for_ms=60_000))
@@ -187,7 +190,8 @@ def test_a_script_that_cannot_get_the_state_is_refused_before_it_gets_a_rank(
 
 
 @pytest.mark.parametrize(
-    "case", ["", "elastic=no", "elastic=yes", "the name is known", "drained", "silent", "saves"]
+    "case",
+    ["", "elastic=no", "elastic=yes", "the name is known", "drained", "silent", "saves"],
 )
 def test_another_script_does_not_restart_a_job_whose_state_is_alive(lab: Lab, case: str) -> None:
     rules = policy(2, below_min="wait")
@@ -210,6 +214,21 @@ def test_another_script_does_not_restart_a_job_whose_state_is_alive(lab: Lab, ca
         c.leave("failed")
         join(lab.node("d", rules=rules))
         assert a.assignment.elastic
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_another_script_asks_again_while_the_job_may_be_stopping(lab: Lab, stops: bool) -> None:
+    rules, other = policy(2, below_min="wait", join_timeout_s=600), msg.Launch(script="eval.py")
+    a, b = training(lab, rules, "a", "b")
+    b.leave("failed")
+    join(a)
+    c = lab.node("c", rules=rules).join(workers="stopped", launch=other)
+    assert expect(msg.Error, c.answer).retry_after_ms
+    beat_all(lab, [a, c], STOPPING_S + 1)
+    if stops:
+        a.leave("failed")
+    c.join(workers="stopped", launch=other)
+    assert c.answer is None if stops else not expect(msg.Error, c.answer).retry_after_ms
 
 
 def test_a_spare_of_a_single_node_may_run_another_script(lab: Lab) -> None:
