@@ -26,11 +26,14 @@ ASK_AGAIN_S = 2.0
 
 def note_training(tables: Tables, run: Run, generation: Generation) -> None:
     """Handle a node's report that all workers of its generation are elastic and have the state."""
+    is_first = not generation.shares_state
     generation.trained = generation.shares_state = True
     if not (generation.elastic and run.elastic_launches):
         generation.elastic = True
         tables.save("end", run.id)
         _learn(tables, run, generation.launches)
+    if is_first:
+        _check_waiting_scripts(tables, run)
 
 
 def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
@@ -55,40 +58,56 @@ def note_join(tables: Tables, run: Run, member: Member, reason: str) -> None:
 
 def check_script(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
     """Refuse a newcomer that would cost the job its state."""
-    launch, known, member = ask.launch, run.elastic_launches, session.member
-    if launch is None or not known or (member is not None and member.seat is not None):
-        return
-    is_handed_over = run.policy is not None and run.policy.max_nodes > 1
-    if not is_handed_over or _file_name(launch) in map(_file_name, known):
-        return
-    if not (why := _why_not(run, ask.workers, launch)):
+    if ask.launch is None or not (why := _why_not(run, session.member, ask.workers, ask.launch)):
         return
     if all(one.drain or one.session.may_be_dead(tables.t) for one in _holders(run)):
         return
-    text = launches.report(tables, run, session, launch, known[0])
+    refusal = _refusal(tables, run, session, ask.launch, why)
     if ask.workers == "stopped" and run.forming and tables.t < run.forming_at + STOPPING_S:
         session.joining_until = tables.t + ASK_AGAIN_S + session.lease_s
         action = f"{why} It may also be stopping, so try again soon."
-        raise RefusedUnread(ErrorCode.POLICY_MISMATCH, text, action, round(ASK_AGAIN_S * 1000))
-    anew = "To start anew, stop all nodes before you start the first one, or use a new --rdzv-id."
-    raise Refused(ErrorCode.POLICY_MISMATCH, text, f"{why} {anew}")
+        raise RefusedUnread(refusal.code, refusal.message, action, round(ASK_AGAIN_S * 1000))
+    raise refusal
 
 
-def _why_not(run: Run, workers: msg.WorkerStage, launch: msg.Launch) -> str:
+def _check_waiting_scripts(tables: Tables, run: Run) -> None:
+    """A spare usually comes with its job, before anybody has the state."""
+    for member in list(run.joins.values()):
+        if member.drain or member.join is None or (launch := member.join.launch) is None:
+            continue
+        if why := _why_not(run, member, member.join.workers, launch):
+            refusal = _refusal(tables, run, member.session, launch, why)
+            generations.refuse_join(tables, run, member, refusal.reply())
+            tables.touch(run)
+
+
+def _why_not(run: Run, member: Member | None, workers: msg.WorkerStage, launch: msg.Launch) -> str:
     """Say why a script of another name cannot join, if it cannot.
 
     An elastic one may warm up first, since the user may be stopping the old job node by node.
     """
+    known = run.elastic_launches
+    if not known or (member is not None and member.seat is not None):
+        return ""
+    is_handed_over = run.policy is not None and run.policy.max_nodes > 1
+    if not is_handed_over or _file_name(launch) in map(_file_name, known):
+        return ""
     if workers == "stopped" and not _can_warm_up(run, launch):
         return (
             "That job is elastic, and this node would restart it. If this command starts the "
             "job's script, add --rdzv-conf=elastic=yes."
         )
     # Behind a wrapper or `-m`, only the workers know the name of their script.
-    scripts = launch, *run.elastic_launches
-    if workers == "ready" and all(s.calls_elastic and s.script.endswith(".py") for s in scripts):
+    is_named = all(one.calls_elastic and one.script.endswith(".py") for one in (launch, *known))
+    if workers == "ready" and is_named:
         return "That job is elastic, so all its scripts need the same name."
     return ""
+
+
+def _refusal(tables: Tables, run: Run, session: Session, launch: msg.Launch, why: str) -> Refused:
+    text = launches.report(tables, run, session, launch, run.elastic_launches[0])
+    anew = "To start anew, stop all nodes before you start the first one, or use a new --rdzv-id."
+    return Refused(ErrorCode.POLICY_MISMATCH, text, f"{why} {anew}")
 
 
 def _fell_out_of_a_pause(run: Run, member: Member) -> bool:

@@ -231,6 +231,15 @@ def test_another_script_asks_again_while_the_job_may_be_stopping(lab: Lab, stops
     assert c.answer is None if stops else not expect(msg.Error, c.answer).retry_after_ms
 
 
+def test_an_early_spare_with_another_script_is_refused_when_the_job_trains(lab: Lab) -> None:
+    a, b, right, wrong = lab.nodes("a", "b", "right", "wrong", rules=policy(2))
+    join(a, b, right, workers="stopped")
+    wrong.join(workers="stopped", launch=msg.Launch(script="plain.py", spare=True))
+    assert wrong.answer is None
+    a.ask(msg.WorkersUp(fence=a.live_fence(), elastic=True))
+    assert (right.code, wrong.code) == (ErrorCode.WARM_UP_FIRST, ErrorCode.POLICY_MISMATCH)
+
+
 def test_a_spare_of_a_single_node_may_run_another_script(lab: Lab) -> None:
     own = msg.Launch(script="a.py", calls_elastic=True)
     other = replace(own, script="b.py", spare=True)
