@@ -192,7 +192,9 @@ def test_the_state_of_another_script_is_not_loaded(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", conf={"last_call_timeout": "0"})
     old = job.add(command=[script(cluster, "pretrain.py")])
     job.trains([old])
-    new = job.add(command=[script(cluster, "tune.py")])
+    cold = job.add(command=[script(cluster, "tune.py")])
+    assert "this node would restart it" in cold.error()
+    new = job.add(command=[script(cluster, "tune.py")], conf={"elastic": "yes"})
     new.logs("runs tune.py, but the job's state is that of pretrain.py", 2 * TIMEOUT_S)
     assert new.wait() == 1
     assert not new.events("world")

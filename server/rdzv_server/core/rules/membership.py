@@ -66,12 +66,7 @@ def join(tables: Tables, session: Session, request_id: int, ask: msg.Join) -> ms
     _resize(tables, run, session, ask)
     if run.phase in (Phase.ENDED, Phase.CLOSED):
         launches.begin(tables, run, ask.launch)
-    try:
-        _check_policy(tables, run, session, ask)
-        launches.check_exclusive(tables, run, session, ask.launch)
-    except Refused as mismatch:
-        raise launches.put_off(tables, run, session, ask, mismatch) from None
-    elastic.check_script(tables, run, session, ask)
+    _check_fits(tables, run, session, ask)
     live = run.live
     ahead = live is not None and _ahead_of_copy(tables, live.fence, ask.last)
     if live is not None and session.id in live.rank_of and not ahead:
@@ -306,15 +301,26 @@ def _is_of_closed_job(run: Run, session: Session, ask: msg.Join) -> bool:
     return known is not None and run.closed_fence is not None and known <= run.closed_fence
 
 
+def _check_fits(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
+    """Refuse a node whose settings or command do not fit the job."""
+    try:
+        _check_policy(tables, run, session, ask)
+        launches.check_exclusive(tables, run, session, ask.launch)
+    except Refused as mismatch:
+        raise launches.put_off(tables, run, session, ask, mismatch) from None
+    if run.elastic_launches:
+        elastic.check_script(tables, run, session, ask)
+
+
 def _check_policy(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
     """The first join of a job sets the policy, and later joins must agree with it."""
     policy = ask.policy
     if run.phase in (Phase.ENDED, Phase.CLOSED) or run.policy is None:
         _begin_job(tables, run, session, ask)
         return
-    fixed = run.policy
-    if policy == fixed:
+    if policy == run.policy:
         return
+    fixed = run.policy
     wrong = [name for name in launches.MUST_AGREE if getattr(fixed, name) != getattr(policy, name)]
     if wrong:
         values = "; ".join(
