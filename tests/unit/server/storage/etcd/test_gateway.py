@@ -591,6 +591,8 @@ async def writers(made: Members, gateway: Gateway, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(module, "pause", pause)
     avoiding = asyncio.create_task(gateway.avoid_slow_member())
     await gateway.call("kv/txn", {}, 5)
+    began, took_s = gateway._writes[gateway._urls[0]]
+    gateway._writes[gateway._urls[0]] = began, took_s + 1  # uvloop's clock may have shown 0.
     await surveyed.wait()
     await gateway.call("kv/txn", {}, 5)
     avoiding.cancel()
