@@ -13,7 +13,7 @@ from msgspec import Struct
 from rdzv_proto.limits import DEFAULT_LEASE_MS, HEARTBEATS_PER_LEASE
 from rdzv_server.core.rules import leases
 from rdzv_server.core.state.runs import Phase
-from rdzv_server.core.state.sessions import Role, Session
+from rdzv_server.core.state.sessions import OldInput, Role, Session
 from rdzv_server.core.state.tables import Tables
 
 CHECK_S = 0.5
@@ -143,7 +143,10 @@ def joined(tables: Tables, session: Session) -> None:
 
 def note_old_input(tables: Tables, session: Session, age_s: float) -> None:
     """A queue of requests keeps its session alive, but does not show that the network works."""
-    session.old_input = None if age_s < JUST_NOW_S else (tables.t + JUST_NOW_S, tables.t - age_s)
+    old = OldInput(arrived_at=tables.t - age_s, heard_until=tables.t + JUST_NOW_S)
+    session.old_input = None if age_s < JUST_NOW_S else old
+    if session.role is Role.NODE:
+        tables.silence.disconnects.note_queue(session.id, tables.t)
 
 
 def cut_off_s(tables: Tables) -> float:

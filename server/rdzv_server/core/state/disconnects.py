@@ -5,6 +5,7 @@ be thousands, so each one is counted in constant time.
 """
 
 import math
+from collections import OrderedDict
 
 from msgspec import Struct, field
 
@@ -21,6 +22,9 @@ BURST_GAP_S_EACH, BURST_GAP_S_MAX = 0.001, 0.5
 
 BURST_MIN = 3
 """Two broken connections are still more likely two dead nodes."""
+
+QUEUED_S = 2.0
+"""The server returns to a connection with a queue of requests well within this time."""
 
 
 class Burst(Struct):
@@ -70,6 +74,8 @@ class ServerBurst(Burst):
 
     _absent: set[int] = field(default_factory=set)
     """The nodes that have lost their connection, in this burst or earlier."""
+    _queued: OrderedDict[int, float] = field(default_factory=OrderedDict)
+    """When each connected node last had a queue of requests, the oldest first."""
 
     def add(self, session_id: int, now: float) -> None:
         """Count a broken connection. After a pause, it starts a new burst."""
@@ -78,17 +84,27 @@ class ServerBurst(Burst):
             self._away.clear()
             self._new.clear()
         self._count(session_id, now)
+        while self._queued and next(iter(self._queued.values())) < now - QUEUED_S:
+            self._queued.popitem(last=False)
 
     def note_absent(self, session_id: int) -> None:
         self._absent.add(session_id)
+        self._queued.pop(session_id, None)
+
+    def note_queue(self, session_id: int, now: float) -> None:
+        """The end of this connection would wait behind its requests, so it may be broken too."""
+        if session_id not in self._absent:
+            self._queued[session_id] = now
+            self._queued.move_to_end(session_id)
 
     def remove(self, session_id: int) -> None:
         super().remove(session_id)
         self._absent.discard(session_id)
+        self._queued.pop(session_id, None)
 
     def is_network(self, nodes: int) -> bool:
         """True if the burst covers most of the nodes that were connected when it began."""
-        return self._is_most_of(nodes - len(self._absent) + len(self))
+        return self._is_most_of(nodes - len(self._absent) - len(self._queued) + len(self))
 
 
 class RunBurst(Burst):

@@ -8,6 +8,7 @@ import enum
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -59,6 +60,13 @@ class ConnectionState(Struct):
         return self.grant.run or SCOPE_ACCOUNTS[self.grant.scope]
 
 
+class OldInput(NamedTuple):
+    """Requests that have waited in the server. What is heard until then had arrived earlier."""
+
+    heard_until: float
+    arrived_at: float
+
+
 @dataclass(slots=True)
 class Session:
     """The server's view of one node or worker process."""
@@ -78,8 +86,7 @@ class Session:
     heard_at: float = 0.0
     sampled_at: float = -math.inf
     """An earlier value of `arrived_at`."""
-    old_input: tuple[float, float] | None = None
-    """Until the first of these times, what is heard had arrived by the second."""
+    old_input: OldInput | None = None
     peer_host: str = ""
     local_host: str = ""
     grant: Grant = EVERYTHING
@@ -143,10 +150,9 @@ class Session:
     @property
     def arrived_at(self) -> float:
         """When it last got through to the server. A request may be heard long after that."""
-        old = self.old_input
-        return (
-            self.heard_at if old is None or self.heard_at > old[0] else min(self.heard_at, old[1])
-        )
+        if (old := self.old_input) is None or self.heard_at > old.heard_until:
+            return self.heard_at
+        return min(self.heard_at, old.arrived_at)
 
     def may_be_dead(self, now: float) -> bool:
         """A machine that loses power closes no connection. It only misses its heartbeats."""

@@ -10,7 +10,7 @@ from rdzv_server.core.rules import leases
 from rdzv_server.core.rules.sessions import RELAPSE_S
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
-from rdzv_server.core.state.disconnects import BURST_S
+from rdzv_server.core.state.disconnects import BURST_S, QUEUED_S
 from tests.lab import EPOCH, RUN, Lab, Node, beat_all, code, expect, policy, refused, some
 
 GRACE_S = 1.0
@@ -362,6 +362,27 @@ def test_b32_clients_without_a_socket_do_not_hide_a_fault(lab: Lab, gone_by: str
         node.lose()
     lab.advance(3)
     assert all(lab.run(run).live is not None for run in "xy")
+
+
+@pytest.mark.parametrize("queue", ["waits", "has ended", "waits on a lost connection"])
+def test_b32_connections_whose_end_waits_behind_requests_do_not_hide_a_fault(
+    lab: Lab, queue: str
+) -> None:
+    nodes = [node for run in "xy" for node in lab.world(*"ab", run=run)]
+    others = lab.world(*"stuv", run="neighbour")
+    for node in others:
+        lab.core.note_old_input(node.wire.conn, 0.0)
+    if queue == "has ended":
+        beat_all(lab, nodes + others, QUEUED_S + 1)
+    elif queue == "waits on a lost connection":  # It must not be subtracted twice.
+        lab.world(*"klmn", run="healthy")
+        for node in others:
+            lab.handle(events.Unread(node.wire.conn))
+            lab.core.note_old_input(node.wire.conn, 0.0)
+    for node in nodes:
+        node.lose()
+    lab.advance(3)
+    assert (lab.run("x").live is not None) == (queue == "waits")
 
 
 @pytest.mark.parametrize("last_first", [False, True])
