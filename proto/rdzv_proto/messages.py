@@ -158,6 +158,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The script is no file that the agent could read, so `calls_elastic` says nothing."""
     missing: bool = False
     """The script does not exist or cannot start, so the workers will fail at once."""
+    wraps_elastic: bool = False
+    """The script is a wrapper. Its text or its arguments name a file that calls `elastic()`."""
 
 
 class Allocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

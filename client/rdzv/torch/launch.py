@@ -34,6 +34,11 @@ SCRIPT_BYTES_MAX = 1024 * 1024
 
 _CALLS_ELASTIC = re.compile(rb"(?m)^[^#\n]*\belastic\(")
 
+_NAMES_PYTHON = re.compile(r"(?<![\w./-])(?:([\w./-]+\.py)\b|(?:-m|--module)\s+([\w.]+))")
+
+WRAPPED_MAX = 32
+"""A wrapper starts a few scripts. Each name costs some lookups on a shared file system."""
+
 SHUTDOWN_S = 30.0
 """Older versions of torchrun have no setting for it, and always wait this long."""
 
@@ -250,7 +255,28 @@ def identify(
         calls_elastic=bool(_CALLS_ELASTIC.search(text)),
         unread=not text,
         missing=bool(defect),
+        wraps_elastic=_wraps_elastic(command, text),
     )
+
+
+def _wraps_elastic(command: Command, text: bytes) -> bool:
+    if command.file.endswith(".py"):
+        return False
+    lines = [] if b"\0" in text else text.decode(errors="replace").splitlines()
+    code = [line for line in lines if not line.lstrip().startswith("#")]
+    named = dict.fromkeys(_NAMES_PYTHON.findall("\n".join([" ".join(command.arguments), *code])))
+    for path, module in list(named)[:WRAPPED_MAX]:
+        files = [_module_file(module)] if module else _places_of(path, command.script)
+        if any(_CALLS_ELASTIC.search(text_of(file)) for file in files):
+            return True
+    return False
+
+
+def _places_of(path: str, wrapper: str) -> list[str]:
+    """A wrapper may change to its own folder, or begin a path with a variable that holds it."""
+    below_variable = path.partition("/")[2]
+    folders = ("", os.path.dirname(wrapper))
+    return [os.path.join(folder, one) for one in (path, below_variable) for folder in folders]
 
 
 def digest(arguments: Sequence[str], run_id: str) -> bytes:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.rules import generations, history, launches, roster
-from rdzv_server.core.state.refusal import Refused, RefusedUnread
+from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Generation, Run
 from rdzv_server.core.state.sessions import Kind, Member, Session
 from rdzv_server.core.state.tables import Tables
@@ -64,9 +64,8 @@ def check_script(tables: Tables, run: Run, session: Session, ask: msg.Join) -> N
         return
     refusal = _refusal(tables, run, session, ask.launch, why)
     if ask.workers == "stopped" and run.forming and tables.t < run.forming_at + STOPPING_S:
-        session.joining_until = tables.t + ASK_AGAIN_S + session.lease_s
         action = f"{why} It may also be stopping, so try again soon."
-        raise RefusedUnread(refusal.code, refusal.message, action, round(ASK_AGAIN_S * 1000))
+        raise launches.ask_again(tables, session, refusal, action, ASK_AGAIN_S)
     raise refusal
 
 
@@ -254,9 +253,10 @@ def _file_name(launch: msg.Launch) -> str:
 
 def _runs_alike(new: msg.Launch, known: msg.Launch) -> bool:
     """A replacement that is not known costs the job its state. So its script may be edited, lie in
-    another folder, or run under another user. If its text calls `elastic()`, it may also have other
-    arguments, such as `--resume`.
+    another folder, or run under another user. If it calls `elastic()` or wraps a file that does, it
+    may also have other arguments, such as `--resume`.
     """
     lost_its_call = known.calls_elastic and not new.unread
     is_same = new.arguments == known.arguments and not lost_its_call
-    return _file_name(new) == _file_name(known) and (new.calls_elastic or is_same)
+    shows_it = new.calls_elastic or new.wraps_elastic
+    return _file_name(new) == _file_name(known) and (shows_it or is_same)

@@ -279,6 +279,13 @@ def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Ref
     pause_s = min(left_s + ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX)
     if timeout_ms / 1000 <= left_s + ASK_AGAIN_S_MIN:
         return Refused(mismatch.code, mismatch.message, action)
+    return ask_again(tables, session, mismatch, action, pause_s)
+
+
+def ask_again(
+    tables: Tables, session: Session, mismatch: Refused, action: str, pause_s: float
+) -> Refused:
+    """Return a refusal after which the client repeats its join."""
     session.joining_until = tables.t + pause_s + session.lease_s
     return RefusedUnread(mismatch.code, mismatch.message, action, round(pause_s * 1000))
 

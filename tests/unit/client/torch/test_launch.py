@@ -186,6 +186,36 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
 
 
 @pytest.mark.parametrize(
+    ("line", "words", "wraps"),
+    [
+        ('python train.py "$@" 2>&1 | tee -a log.txt', "bin/run.sh", True),
+        ("python plain.py && exec python -u ./train.py", "bin/run.sh", True),
+        ("python -m train", "bin/run.sh", True),
+        ('cd "$(dirname "$0")"; python beside.py', "bin/run.sh", True),
+        ('python "$HERE/beside.py"', "bin/run.sh", True),
+        ('python "${HERE}"/../train.py', "bin/run.sh", True),
+        ('exec python "$@"', "bin/run.sh train.py", True),
+        ('exec python "$@"', "bin/run.sh plain.py", False),
+        ("  # python train.py\npython plain.py", "bin/run.sh", False),
+        ("python pretrain.py; mkdir -m 700 out", "bin/run.sh", False),
+        ("\0 train.py", "bin/run.sh", False),
+        pytest.param("a" * 500_000, "bin/run.sh", False, id="one long word"),
+    ],
+)
+def test_a_wrapper_is_searched_for_a_file_that_calls_elastic(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, words: str, wraps: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("bin").mkdir()
+    Path("bin/run.sh").write_text(line)
+    Path("plain.py").write_text("print('see train.py')")
+    for file in ("train.py", "bin/beside.py"):
+        Path(file).write_text("for world in elastic(model): pass")
+    assert of("job", command=of_entrypoint("bash", words.split()))[1].wraps_elastic == wraps
+    assert not of("job", command=of_entrypoint(sys.executable, ["plain.py"]))[1].wraps_elastic
+
+
+@pytest.mark.parametrize(
     ("words", "is_missing"),
     [
         ("bash rnu.sh", True),

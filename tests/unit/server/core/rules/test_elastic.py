@@ -17,14 +17,14 @@ TRAIN = msg.Launch(script="train.py")
 OTHER_ARGUMENTS = msg.Launch(script="train.py", arguments=b"other", calls_elastic=True)
 
 
-def join(*nodes: Node, workers: msg.WorkerStage = "ready") -> None:
+def join(*nodes: Node, workers: msg.WorkerStage = "ready", launch: msg.Launch = TRAIN) -> None:
     for node in nodes:
-        node.join(workers=workers, launch=TRAIN)
+        node.join(workers=workers, launch=launch)
 
 
-def training(lab: Lab, rules: msg.Policy, *names: str) -> list[Node]:
+def training(lab: Lab, rules: msg.Policy, *names: str, launch: msg.Launch = TRAIN) -> list[Node]:
     nodes = lab.nodes(*names, rules=rules)
-    join(*nodes)
+    join(*nodes, launch=launch)
     for node in nodes:
         node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
     return nodes
@@ -96,6 +96,8 @@ def test_a_script_that_is_missing_has_not_lost_its_call_of_elastic(lab: Lab, unr
         (msg.Launch(script="train.py", arguments=b"--resume", unread=True), False),
         (msg.Launch(script="other.py", calls_elastic=True), True),
         (msg.Launch(script="other.py"), False),
+        (msg.Launch(script="train.py", arguments=b"--resume", wraps_elastic=True), True),
+        (msg.Launch(script="other.sh", wraps_elastic=True), False),
         (msg.Launch(script="trian.py", arguments=b"--resume", unread=True, missing=True), True),
     ],
 )
@@ -167,15 +169,12 @@ def test_other_arguments_warm_up_beside_a_node_that_would_have_to_start_again(
 def test_a_script_that_cannot_get_the_state_is_refused_before_it_gets_a_rank(
     lab: Lab, known: str, new: str, case: str, is_refused: bool, spare: bool
 ) -> None:
-    a, b = lab.nodes("a", "b", rules=policy(2))
-    for node in (a, b):
-        node.join(workers="ready", launch=msg.Launch(script=known, calls_elastic=True))
-    for node in (a, b):
-        node.ask(msg.WorkersUp(fence=node.live_fence(), elastic=True))
+    own = msg.Launch(script=known, calls_elastic=True)
+    a, b = training(lab, policy(2), "a", "b", launch=own)
     if not spare:
         b.leave("drained")
     if not spare and case != "the holder saves":
-        a.join(workers="ready", launch=msg.Launch(script=known, calls_elastic=True))
+        join(a, launch=own)
     for node in (a, b)[: 1 + spare]:
         if case == "the holder saves":
             node.ask(msg.Saving(for_ms=60_000))
@@ -243,8 +242,7 @@ def test_an_early_spare_with_another_script_is_refused_when_the_job_trains(lab: 
 def test_a_spare_of_a_single_node_may_run_another_script(lab: Lab) -> None:
     own = msg.Launch(script="a.py", calls_elastic=True)
     other = replace(own, script="b.py", spare=True)
-    a = lab.node("a", rules=policy(1)).join(workers="ready", launch=own)
-    a.ask(msg.WorkersUp(fence=a.live_fence(), elastic=True))
+    training(lab, policy(1), "a", launch=own)
     assert lab.node("b", rules=policy(1)).join(workers="ready", launch=other).answer is None
 
 
