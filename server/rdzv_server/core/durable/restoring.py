@@ -210,7 +210,6 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
         tables.add_session(session)
         if session.role is Role.NODE:
             tables.nodes[(record.run, record.node_id)] = session
-            tables.silence.disconnects.note_absent(session.id)
         else:
             tables.workers[(record.run, record.node_id, record.incarnation)] = session
             if record.run in tables.runs:
@@ -218,6 +217,7 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
         if record.member is not None:
             members.append((tables.runs[record.run], session, record.member))
         tables.deadlines.set(("session", session.id, 0), session.recover_until)
+    tables.silence.disconnects.note_restored(one.id for one in tables.nodes.values())
     for run, session, part in sorted(members, key=lambda row: row[2].order):
         member = session.member = Member(session, part.order)
         member.seat, member.finished = part.seat, part.finished

@@ -6,6 +6,7 @@ be thousands, so each one is counted in constant time.
 
 import math
 from collections import OrderedDict
+from collections.abc import Iterable
 
 from msgspec import Struct, field
 
@@ -86,6 +87,10 @@ class ServerBurst(Burst):
         self._count(session_id, now)
         while self._queued and next(iter(self._queued.values())) < now - QUEUED_S:
             self._queued.popitem(last=False)
+
+    def note_restored(self, session_ids: Iterable[int]) -> None:
+        """After a restart of the server, no node has a connection yet."""
+        self._absent.update(session_ids)
 
     def note_absent(self, session_id: int) -> None:
         self._absent.add(session_id)
