@@ -281,7 +281,7 @@ class Server:
 
     def note_old_input(self, stream: Stream) -> None:
         if self.core.run_of(stream.conn):  # A crowd of strangers must not cost system calls.
-            self.core.note_old_input(stream.conn, stream.last_packet_age_s)
+            self.core.note_old_input(stream.conn, stream.sample_silence_s())
 
     def received(self, connection: Connection, request_id: int, message: msg.AnyRequest) -> None:
         commit = self._group_commit

@@ -6,6 +6,7 @@ does not read it is dropped.
 
 import asyncio
 import contextlib
+import math
 import socket
 import struct
 import sys
@@ -82,10 +83,10 @@ class Stream(Abortable):
 
     # Python's fast access to attributes ends at 30 of them, and a connection has more.
     __slots__ = (
-        "_closing", "_full", "_held_bytes", "_ignoring_input", "_input_bytes", "_out",
-        "_out_bytes", "_pace", "_pieces", "_pieces_bytes", "_piled_bytes", "_reading", "_report",
-        "_small_bytes", "_transport", "_written_bytes", "backlog", "conn", "counted_bytes",
-        "local_host", "peer", "peer_host",
+        "_closing", "_delivered", "_full", "_held_bytes", "_ignoring_input", "_input_bytes", "_out",
+        "_out_bytes", "_pace", "_pieces", "_pieces_bytes", "_piled_bytes", "_progress_at",
+        "_reading", "_report", "_small_bytes", "_transport", "_written_bytes", "backlog", "conn",
+        "counted_bytes", "local_host", "peer", "peer_host",
     )  # fmt: skip
 
     write_bytes_max: ClassVar[int]
@@ -116,6 +117,9 @@ class Stream(Abortable):
         """The bytes of output that are charged to the backlog."""
         self._reading = False
         """Its input is being handled, so output is an answer and joins `Outbox.answered` later."""
+        self._delivered = b""
+        self._progress_at: float | None = None
+        """These two are the last sample of TCP's progress."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast("asyncio.Transport", transport)
@@ -186,11 +190,19 @@ class Stream(Abortable):
         """Packets that the peer has acknowledged, in any order. Only Linux tells."""
         return int.from_bytes(self._tcp_info(_DELIVERED.stop)[_DELIVERED], sys.byteorder)
 
-    @property
-    def last_packet_age_s(self) -> float:
-        """How long ago the peer's last packet came. Only Linux tells, and elsewhere this is 0."""
-        ages_ms: tuple[int, int] = _AGES_MS.unpack(self._tcp_info(_AGES_MS.size))
-        return min(ages_ms) / 1000
+    def sample_silence_s(self) -> float:
+        """Return how long ago the peer last sent new data or took ours. Outside Linux this is 0.
+
+        A peer that hears nothing repeats its packets, so those do not count. Once the socket has
+        closed, the last sample still holds.
+        """
+        now, info = self._pace.now(), self._tcp_info(_DELIVERED.stop)
+        if any(info):
+            data_ms, packet_ms = _AGES_MS.unpack_from(info)
+            delivered, self._delivered = self._delivered, info[_DELIVERED]
+            age_ms = data_ms if delivered == self._delivered else min(data_ms, packet_ms)
+            self._progress_at = max(self._progress_at or -math.inf, now - age_ms / 1000)
+        return 0.0 if self._progress_at is None else now - self._progress_at
 
     def _tcp_info(self, size: int) -> bytes:
         info = b""

@@ -290,7 +290,7 @@ async def test_l7_a_request_that_has_waited_is_as_old_as_its_peers_last_packet(
     if not is_paused:
         await node.beat()
     await until(lambda: end.postponed is not None and end.postponed.full == is_paused)
-    monkeypatch.setattr(stream.Stream, "last_packet_age_s", 30.0)
+    monkeypatch.setattr(stream.Stream, "sample_silence_s", lambda _: 30.0)
     if not is_paused:
         disk.commit.side_effect = None
     await until(lambda: session.arrived_at < session.heard_at - 20)

@@ -4,7 +4,9 @@ import asyncio
 import contextlib
 import os
 import socket
+import struct
 import sys
+import time
 import tracemalloc
 from collections import deque
 from collections.abc import AsyncIterator
@@ -118,13 +120,34 @@ async def test_a_stream_counts_the_packets_that_have_arrived(link: Link) -> None
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
 async def test_a_stream_knows_how_long_its_peer_has_been_silent(link: Link) -> None:
-    await until(lambda: link.peer.last_packet_age_s > 0.3)
+    link.loop.pace.now = time.monotonic
+    await until(lambda: link.peer.sample_silence_s() > 0.3)
 
     def is_renewed_by_an_acknowledgement() -> bool:
         link.write(b"a")
-        return link.peer.last_packet_age_s < 0.3
+        return link.peer.sample_silence_s() < 0.3
 
     await until(is_renewed_by_an_acknowledgement)
+
+
+@pytest.mark.parametrize("then", ["repeats a packet", "times out", "takes data", "sends data"])
+async def test_only_progress_ends_a_peers_silence(
+    link: Link, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    def info(data_ms: int, packet_ms: int, delivered: int) -> bytes:
+        return struct.pack("52xII132xI", data_ms, packet_ms, delivered)
+
+    later = {
+        "repeats a packet": info(30_000, 0, 7),
+        "times out": info(0, 0, 0),
+        "takes data": info(30_000, 0, 8),
+        "sends data": info(0, 0, 7),
+    }
+    monkeypatch.setattr(
+        Stream, "_tcp_info", Mock(side_effect=[info(30_000, 30_000, 7), later[then]])
+    )
+    assert link.peer.sample_silence_s() > 29
+    assert (link.peer.sample_silence_s() < 29) == then.endswith("data")
 
 
 @given(st.lists(st.integers(0, 3 * PIECE_BYTES) | st.integers(0, 300), max_size=12))
