@@ -182,7 +182,8 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
 def _ends_recovery(tables: Tables, run: Run, policy: msg.Policy, members: list[Member]) -> bool:
     """Return True if an elastic job waits only for workers that start, and needs these members."""
     coming = _counted(run) | {m for m in run.members.values() if m.kind is Kind.WARMING}
-    if not (_holders(run) and _next_size(tables, run, policy, coming)):
+    is_under_way = _holders(run) or (run.formed and run.elastic)
+    if not (is_under_way and _next_size(tables, run, policy, coming)):
         return False
     return not _next_size(tables, run, policy, coming - set(members))
 

@@ -524,8 +524,9 @@ def test_an_undrained_node_stands_by_if_another_scheduler_job_has_its_place(
 
 @pytest.mark.parametrize("node", ["a", "c"])
 @pytest.mark.parametrize("has_spare", [False, True])
+@pytest.mark.parametrize("crashed", ["c", "abc"])
 def test_an_elastic_job_that_waits_for_starting_workers_keeps_its_minimum(
-    lab: Lab, node: str, has_spare: bool
+    lab: Lab, node: str, has_spare: bool, crashed: str
 ) -> None:
     launch = msg.Launch(script="train.py")
     a, b, c = (
@@ -535,6 +536,8 @@ def test_an_elastic_job_that_waits_for_starting_workers_keeps_its_minimum(
         one.ask(msg.WorkersUp(fence=one.live_fence(), elastic=True))
     c.join(workers="starting", launch=launch)
     for one in (a, b):
+        if one.name in crashed:
+            one.join(workers="starting", launch=launch)
         one.join(workers="ready", launch=launch)
     if has_spare:
         lab.node("d", rules=policy(3)).join(workers="starting", launch=launch)
