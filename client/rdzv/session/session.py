@@ -92,6 +92,8 @@ class ClientSession:
         self._pause_s = 0.0
         self._put_off: tuple[float, int] | None = None
         """The time at which to repeat a join that the server has put off, and its request id."""
+        self._put_off_for: tuple[int, str] | None = None
+        """The join and the reason that the user was last told of."""
         self._stands_by: msg.Progress | None = None
         self._stood_by: msg.Progress | None = None
         """The news of the world that runs without this node, now and when the server forgot it."""
@@ -394,8 +396,10 @@ class ClientSession:
             left_ms = max(0, join.timeout_ms - reply.retry_after_ms)
             self._in_flight.amend(request_id, replace(join, timeout_ms=left_ms))
         self._put_off = (now + reply.retry_after_ms / 1000, request_id)
-        text = f"{reply.message}; that job may be over, so this node waits for its end"
-        self._events.append(msg.Notice(message=text))
+        if self._put_off_for != (request_id, reply.message):
+            self._put_off_for = (request_id, reply.message)
+            text = f"{reply.message}; this node waits, in case that job is stopping or has died"
+            self._events.append(msg.Notice(message=text))
 
     def _acknowledge(self) -> None:
         """Send an extra heartbeat and ignore its reply."""

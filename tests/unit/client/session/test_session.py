@@ -333,6 +333,15 @@ def test_a_join_that_is_put_off_comes_again_with_the_rest_of_its_timeout(online:
     assert online.answers() == {request_id: final}
 
 
+def test_a_join_that_is_put_off_tells_each_reason_once(online: Driver) -> None:
+    request_id = online.ask()
+    for reply in (PUT_OFF, PUT_OFF, replace(PUT_OFF, message="other script")):
+        online.receive(request_id, reply)
+        online.advance(0.3)
+    told = [one.message for one in online.events() if isinstance(one, msg.Notice)]
+    assert [text.partition(";")[0] for text in told] == ["other size", "other script"]
+
+
 def test_a_join_that_was_abandoned_while_it_was_put_off_stays_away(online: Driver) -> None:
     request_id = online.ask()
     online.sent()
