@@ -10,7 +10,8 @@ import msgspec
 import pytest
 
 from rdzv import options
-from rdzv.torch.launch import Command, identify, of_entrypoint
+from rdzv.torch.command import Command, of_entrypoint
+from rdzv.torch.launch import identify
 from rdzv_proto.messages import Launch
 
 TRAIN = Command("/a/train.py", ["--key", "hunter2"])

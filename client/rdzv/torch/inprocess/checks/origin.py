@@ -10,7 +10,8 @@ import os
 from typing import NamedTuple
 
 from rdzv import worker
-from rdzv.torch import launch
+from rdzv.torch.command import of_this_process, text_of
+from rdzv.torch.launch import digest
 
 log = logging.getLogger("rdzv")
 
@@ -29,13 +30,13 @@ class Origin(NamedTuple):
 
 
 def own_origin() -> Origin:
-    command = launch.of_this_process()
+    command = of_this_process()
     # torch.distributed.launch gives each worker its own.
     shared = [w for w in command.arguments if not w.startswith(("--local-rank=", "--local_rank="))]
     return Origin(
         os.fsencode(os.path.basename(command.script)).decode(errors="replace"),
-        hashlib.sha256(launch.text_of(command.script)).digest(),
-        launch.digest(shared, os.environ.get(worker.RUN, "")),
+        hashlib.sha256(text_of(command.script)).digest(),
+        digest(shared, os.environ.get(worker.RUN, "")),
     )
 
 
