@@ -17,9 +17,10 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
+from rdzv_server.net.abortable import Abortable
 from rdzv_server.net.admission import EVICT_AFTER_S, Admission, Stage
 from rdzv_server.net.listen import host_of, shown
-from rdzv_server.net.pacing import Pace, Share
+from rdzv_server.net.pacing import Pace
 from rdzv_server.net.tls_transport import TlsTransport, Verifiers
 from rdzv_server.tls import TLS_HEADER_BYTES
 
@@ -85,20 +86,6 @@ _TCP_CLOSED = (7, 8)
 
 Reporter = Callable[[str, str, Mapping[str, object]], None]
 """Writes a rate-limited log line, given its event, level and fields."""
-
-
-class Abortable(asyncio.Protocol):
-    """A protocol whose connection can be closed at once, in order to evict it."""
-
-    def payer(self) -> Share | None:
-        """Return the share of each turn that its input uses, if it has one."""
-        return None
-
-    def count_encrypted(self, size: int) -> None:
-        """Note how much of its input TLS has yet to decrypt."""
-
-    def abort(self) -> None:
-        raise NotImplementedError
 
 
 async def first_connection(sockets: Sequence[socket.socket]) -> None:
@@ -486,9 +473,7 @@ class Acceptor:
             until = self._loop.time() + self._handshake_s
             await self._first_record(sock)
             self._admission.advanced(peer, Stage.HANDSHAKE)
-            tls = self._shaking[peer] = TlsTransport(
-                self._tls(), peer, self._pace, peer.payer, self._verifiers, peer.count_encrypted
-            )
+            tls = self._shaking[peer] = TlsTransport(self._tls(), peer, self._pace, self._verifiers)
             await self._connect(peer, tls)
             failure = await tls.handshake(max(RETRY_S, round(until - self._loop.time(), 1)))
             if failure is None:

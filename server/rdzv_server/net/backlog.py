@@ -109,6 +109,10 @@ A node needs that many to join and to report its workers.
 """
 
 MOSTLY_SMALL = frozenset((msg.Error, msg.NcclIds, msg.KvMissing))
+ONE_VALUE = (msg.KvValue, msg.KvSwapped)
+MAY_BE_LARGE = frozenset(
+    (*ONE_VALUE, *MOSTLY_SMALL, *REPORTS, msg.KvValues, msg.KvPage, msg.MemberPage, msg.Released)
+)
 
 
 Answer = msg.AnyReply | msg.AnyPush | bytes

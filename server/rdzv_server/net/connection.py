@@ -25,9 +25,10 @@ from rdzv_server.net.admission import Admission, Stage
 from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, holder
 from rdzv_server.net.backlog import (
     COPIED_BYTES_MAX,
+    MAY_BE_LARGE,
     MOSTLY_SMALL,
+    ONE_VALUE,
     PACED,
-    REPORTS,
     SMALL_BYTES_MAX,
     URGENT_MAX,
     Backlog,
@@ -62,11 +63,6 @@ UNPROVED_FRAMES_MAX = 2
 
 PAUSE_S = 0.05
 """A connection with too many postponed requests is checked again after this long."""
-
-_ONE_VALUE = (msg.KvValue, msg.KvSwapped)
-_MAY_BE_LARGE = frozenset(
-    (*_ONE_VALUE, *MOSTLY_SMALL, *REPORTS, msg.KvValues, msg.KvPage, msg.MemberPage, msg.Released)
-)
 
 _DENIED = (ErrorCode.UNAUTHENTICATED, ErrorCode.NOT_PERMITTED)
 
@@ -170,7 +166,7 @@ class Connection(FrameStream):
 
     def resume(self) -> None:
         """Read on, unless too many requests wait. Those hide its heartbeats, so it is alive."""
-        self._host.note_old_input(self)
+        self.note_old_input()
         if self.postponed is not None and self.postponed.full and not self._ignoring_input:
             self._pace.later(PAUSE_S, self.resume)
             self._host.handle(events.PeerActive(self.conn))
@@ -179,6 +175,9 @@ class Connection(FrameStream):
             if not self._accepted and (self._opening_frames or not self._paused):
                 self._host.admission.queued(self, False)
             self._recount_input()
+
+    def note_old_input(self) -> None:
+        self._host.note_old_input(self)
 
     def _recount_input(self) -> None:
         postponed = 0 if self.postponed is None else self.postponed.request_bytes
@@ -230,8 +229,8 @@ class Connection(FrameStream):
         if not self.greeted:
             self._answer_hello(request_id, message)
         elif (
-            type(message) not in _MAY_BE_LARGE
-            or (isinstance(message, _ONE_VALUE) and len(message.value or b"") <= COPIED_BYTES_MAX)
+            type(message) not in MAY_BE_LARGE
+            or (isinstance(message, ONE_VALUE) and len(message.value or b"") <= COPIED_BYTES_MAX)
             or self._is_small(message)
         ):
             self.send(self.codec.encode(request_id, message))
@@ -247,7 +246,7 @@ class Connection(FrameStream):
 
     def _is_small(self, message: msg.AnyReply | msg.AnyPush) -> bool:
         """One step can answer a thousand requests, so the connection's other output counts too."""
-        if isinstance(message, _ONE_VALUE):
+        if isinstance(message, ONE_VALUE):
             size = len(message.value or b"")
         elif type(message) in MOSTLY_SMALL:
             size = carried_bytes(message)
@@ -434,7 +433,7 @@ class Connection(FrameStream):
         return ""
 
     def take_postponed(self, body: bytes) -> None:
-        self._host.note_old_input(self)
+        self.note_old_input()
         self._host.received(self, *self.codec.decode_request(body))
         self._recount_input()
 

@@ -32,7 +32,8 @@ from rdzv_proto.messages import ANY_SHARD, Authenticate, Error, Goodbye, HelloAd
 from rdzv_server import log, tls
 from rdzv_server.health import Health
 from rdzv_server.log import log_migration
-from rdzv_server.net.accept import Abortable, Acceptor, Reporter
+from rdzv_server.net.abortable import Abortable
+from rdzv_server.net.accept import Acceptor, Reporter
 from rdzv_server.net.admission import Admission
 from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, TokenBook, holder
 from rdzv_server.net.listen import host_of, shown

@@ -16,7 +16,8 @@ from typing import ClassVar, cast
 
 from rdzv_proto import limits
 from rdzv_proto.framing import FrameBuffer, FrameTooLargeError
-from rdzv_server.net.accept import Abortable, Reporter
+from rdzv_server.net.abortable import Abortable
+from rdzv_server.net.accept import Reporter
 from rdzv_server.net.backlog import (
     INPUT_BYTES_MAX,
     INPUT_FREE_BYTES,

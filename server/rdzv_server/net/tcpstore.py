@@ -18,7 +18,8 @@ from msgspec import Struct
 from rdzv_proto import limits
 from rdzv_server.core import events
 from rdzv_server.core.state import payers
-from rdzv_server.net.accept import Abortable, Acceptor, Reporter
+from rdzv_server.net.abortable import Abortable
+from rdzv_server.net.accept import Acceptor, Reporter
 from rdzv_server.net.admission import Admission
 from rdzv_server.net.backlog import Room
 from rdzv_server.net.connection import Host

@@ -17,6 +17,7 @@ from typing import Any, cast
 
 from rdzv_server.background import VERIFIER_THREAD, in_thread
 from rdzv_server.core.state import payers
+from rdzv_server.net.abortable import Abortable
 from rdzv_server.net.listen import host_of
 from rdzv_server.net.pacing import PER_CONNECTION_S, Pace, Share
 from rdzv_server.tls import RECORD_BYTES_MAX
@@ -113,27 +114,19 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The protocol of a plain socket, and after the handshake the transport of `protocol`.
 
     The socket must hold the peer's whole first record. See `accept.Peek`.
-    `share` returns the share that pays for records, or None for that of the handshakes.
-    `on_held` gets the size of the input that waits here, whenever that changes.
     """
 
     _socket: asyncio.Transport
 
     def __init__(
-        self,
-        context: ssl.SSLContext,
-        protocol: asyncio.Protocol,
-        pace: Pace,
-        share: Callable[[], Share | None],
-        verifiers: Verifiers,
-        on_held: Callable[[int], None] = lambda size: None,
+        self, context: ssl.SSLContext, protocol: Abortable, pace: Pace, verifiers: Verifiers
     ) -> None:
         super().__init__()
-        self._protocol, self._pace, self._share = protocol, pace, share
+        self._protocol, self._pace = protocol, pace
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._rest = _NOTHING
         """The input that does not fit into `_incoming` yet."""
-        self._on_held, self._held_bytes = on_held, 0
+        self._held_bytes = 0
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._handshakes: Share | None = pace.share(HANDSHAKES)
         """This keeps their share alive. It is None once the protocol is connected."""
@@ -248,7 +241,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     # --- the work -----------------------------------------------------------------------------
 
     def _payer(self) -> Share:
-        return self._handshakes or self._share() or self._pace.share(HANDSHAKES)
+        return self._handshakes or self._protocol.payer() or self._pace.share(HANDSHAKES)
 
     def _work(self) -> None:
         """Process as much input as this turn allows, and pass its data on."""
@@ -341,7 +334,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _hold(self, size: int) -> None:
         self._held_bytes = size
-        self._on_held(size)
+        self._protocol.count_encrypted(size)
 
     def _read(self, reading: bool) -> None:
         if reading != self._reading:
@@ -350,6 +343,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _resume(self) -> None:
         try:
+            self._protocol.note_old_input()
             self._work()
         except Exception as error:  # noqa: BLE001 (as in the loop, a bug costs only its connection)
             self.abort()

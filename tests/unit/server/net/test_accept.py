@@ -17,7 +17,8 @@ import pytest
 import trustme
 
 from rdzv_server.net import accept
-from rdzv_server.net.accept import PEEK_BYTES, Abortable, Acceptor, Peek
+from rdzv_server.net.abortable import Abortable
+from rdzv_server.net.accept import PEEK_BYTES, Acceptor, Peek
 from rdzv_server.net.admission import EVICT_AFTER_S, Admission
 from rdzv_server.net.listen import listeners
 from rdzv_server.net.tls_transport import TlsTransport

@@ -82,7 +82,7 @@ async def link(request: pytest.FixtureRequest, certificates: Contexts) -> AsyncI
     loop, report = Loop(), Mock()
     loop.pace.outbox = Outbox(asyncio.get_running_loop().call_soon)
     peer = Sender(loop.pace, report, 1)
-    tls = ours and TlsTransport(ours, peer, loop.pace, peer.payer, Verifiers())
+    tls = ours and TlsTransport(ours, peer, loop.pace, Verifiers())
     _, (reader, writer) = await asyncio.gather(
         asyncio.get_running_loop().connect_accepted_socket(lambda: tls or peer, near),
         asyncio.open_connection(sock=far, ssl=theirs, server_hostname=theirs and "127.0.0.1"),

@@ -14,7 +14,8 @@ import pytest
 from rdzv_proto.messages import Leave
 from rdzv_server.core.rules.tcpstore import LINGER_S, REQUESTS_PER_STEP
 from rdzv_server.net import tcpstore
-from rdzv_server.net.accept import Abortable, Acceptor
+from rdzv_server.net.abortable import Abortable
+from rdzv_server.net.accept import Acceptor
 from rdzv_server.net.admission import Admission
 from rdzv_server.net.stream import CLOSED_MS
 from rdzv_server.net.tcpstore import (

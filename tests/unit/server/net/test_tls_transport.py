@@ -20,8 +20,10 @@ from rdzv_proto import codec
 from rdzv_proto import messages as msg
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.net.accept import Acceptor
+from rdzv_server.net.connection import Connection
 from rdzv_server.net.listen import listeners
 from rdzv_server.net.pacing import ALONE_S
+from rdzv_server.net.stream import FrameStream, Stream
 from rdzv_server.net.tls_transport import VERIFIERS, TlsTransport, Verifiers
 from rdzv_server.tls import RECORD_BYTES_MAX, TlsContext
 from tests.lab import some
@@ -139,6 +141,22 @@ async def test_l10_tiny_records_use_the_time_of_their_run_and_none_is_lost(
     await until(lambda: "r" in runs and runs["r"].kv.revision == len(clients))
     assert max(steps.values()) <= STEPS_PER_TURN_MAX
     await until(lambda: len(rig.server._streams) == (len(clients) if end == "stays" else 0))
+
+
+async def test_l7_records_that_have_waited_do_not_count_as_fresh_input(
+    rig: Rig, certificates: Contexts, steps: Steps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (client,) = await members(rig, certificates, 1)
+    (session,) = rig.server.tables.sessions.values()
+    steps.watch(monkeypatch, "read")
+    monkeypatch.setattr(Stream, "sample_silence_s", lambda stream: 20.0)
+    for byte in codec.CURRENT.encode(2, msg.KvSet(key="k", value=bytes(1000))):
+        client.tls.write(bytes([byte]))
+    with monkeypatch.context() as patch:  # Only TLS holds input back.
+        patch.setattr(Connection, "resume", FrameStream.resume)
+        client.release()
+        await until(lambda: session.old_input is not None)
+    assert session.arrived_at <= rig.server.tables.t - 20
 
 
 async def test_requests_that_wait_for_a_turn_are_done_before_a_close(
