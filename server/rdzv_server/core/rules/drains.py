@@ -161,8 +161,8 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
     fills = size and policy.node_unit > 1 and any(m.has_state for m in _usable(policy, counted))
     if run.elastic and not ask.force and (seated or fills):
         _check_state_is_kept(run, _usable(policy, staying - away) if size else staying - away)
-    if ranked and run.elastic and not ask.force:
-        _check_spares_are_elastic(tables, run, policy, staying - away)
+    if ranked and not ask.force:
+        _check_spares(run, _spares_in_next_world(tables, run, policy, staying - away))
     if not size:
         when = "at its next change " if live is not None and not (ranked and ask.now) else ""
         return f"{when}the run waits up to {timeout} for more nodes, and fails without them"
@@ -326,16 +326,28 @@ def _check_state_is_kept(run: Run, staying: set[Member]) -> None:
         )
 
 
-def _check_spares_are_elastic(
+def _spares_in_next_world(
     tables: Tables, run: Run, policy: msg.Policy, staying: set[Member]
-) -> None:
+) -> list[Member]:
     by_id = {member.node_id: member for member in staying}
     candidates = [
         Candidate(m.node_id, m.name, m.order, m.seat, domain=m.session.domain) for m in staying
     ]
     size = _next_size(tables, run, policy, staying)
     world = (by_id[one.node_id] for one in choose(candidates, size, policy.node_unit, run.seats))
-    if cold := [member for member in world if member.seat is None and not member.warm]:
+    return [member for member in world if member.seat is None]
+
+
+def _check_spares(run: Run, spares: list[Member]) -> None:
+    cold = [member for member in spares if not member.warm]
+    if broken := [m for m in cold if m.join and m.join.launch and m.join.launch.missing]:
+        raise Refused(
+            ErrorCode.DRAIN_REFUSED,
+            f"run {run.id!r} would fail, because {words.names(sorted(map(label, broken)))} "
+            "could not find or start its script",
+            "That spare's log says why. Stop it, or use `--force` if you have mended the script.",
+        )
+    if cold and run.elastic:
         raise Refused(
             ErrorCode.DRAIN_REFUSED,
             f"all workers of run {run.id!r} would restart, because the command of "

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
@@ -368,6 +369,20 @@ def test_an_undrain_says_when_the_world_grows(lab: Lab, workers: str, when: str)
     drain(lab, "b", force=True)
     lab.node("b", rules=policy(1, 2)).join(workers=workers)
     assert effect(undrain(lab, "b")).endswith(f"; the run forms again {when}, with 2 nodes")
+
+
+@pytest.mark.parametrize("first_is_broken", [True, False])
+def test_a_drain_does_not_rely_on_a_spare_without_its_script(
+    lab: Lab, first_is_broken: bool
+) -> None:
+    fine = msg.Launch(user="ada", script="/a/train.py", arguments=b"")
+    for name in "ab":
+        lab.node(name).join(launch=fine)
+    for name, missing in (("s", first_is_broken), ("t", not first_is_broken)):
+        lab.node(name).join(launch=replace(fine, missing=missing))
+    if first_is_broken:
+        assert "s could not find or start its script" in refused(drain(lab, "a")).message
+    assert "2 nodes" in effect(drain(lab, "a", force=first_is_broken))
 
 
 def test_a_cold_spare_that_fits_into_no_segment_does_not_block_a_drain(lab: Lab) -> None:
