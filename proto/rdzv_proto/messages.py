@@ -159,7 +159,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     missing: bool = False
     """The script does not exist or cannot start, so the workers will fail at once."""
     wraps_elastic: bool = False
-    """The script is a wrapper. Its text or its arguments name a file that calls `elastic()`."""
+    """The script is a wrapper. Each script that its text or arguments name calls `elastic()`."""
 
 
 class Allocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

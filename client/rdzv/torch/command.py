@@ -18,8 +18,10 @@ _CALLS_ELASTIC = re.compile(rb"(?m)^[^#\n]*\belastic\(")
 
 _NAMES_PYTHON = re.compile(r"(?<![\w./-])(?:([\w./-]+\.py)\b|(?:-m|--module)\s+([\w.]+))")
 
-WRAPPED_MAX = 32
-"""A wrapper starts a few scripts. Each name costs some lookups on a shared file system."""
+_NAMES_FOLDER = re.compile(r"""\b(?:cd\s+|PYTHONPATH=)["']?([\w./-]+)""")
+
+FOLDERS_MAX = 8
+"""A wrapper names a few folders. Each costs some lookups on a shared file system."""
 
 _SHELLS = ("sh", "bash", "dash", "zsh")
 
@@ -180,21 +182,33 @@ def calls_elastic(text: bytes) -> bool:
 
 
 def wraps_elastic(command: Command, text: bytes) -> bool:
-    """Return True if the command is a wrapper that names a file which calls `elastic()`."""
+    """Return True if the command is a wrapper, and each script that it names calls `elastic()`.
+
+    Its arguments may choose any of them, and an ordinary one would train alone in a warm-up.
+    """
     if command.file.endswith(".py"):
         return False
     lines = [] if b"\0" in text else text.decode(errors="replace").splitlines()
     code = [line for line in lines if not line.lstrip().startswith("#")]
-    named = dict.fromkeys(_NAMES_PYTHON.findall("\n".join([" ".join(command.arguments), *code])))
-    for path, module in list(named)[:WRAPPED_MAX]:
-        files = [_module_file(module)] if module else _places_of(path, command.script)
-        if any(calls_elastic(text_of(file)) for file in files):
-            return True
-    return False
+    # The dash in `${SCRIPT:-train.py}` is no part of the name.
+    whole = "\n".join([" ".join(command.arguments), *code]).replace(":-", " ")
+    folders = ["", *dict.fromkeys(_NAMES_FOLDER.findall(whole))][: FOLDERS_MAX + 1]
+    named = dict.fromkeys(_NAMES_PYTHON.findall(whole))
+
+    def is_elastic(path: str, module: str) -> bool:
+        files = _places_of(path or f"{module.replace('.', os.sep)}.py", command.script, folders)
+        files += [_module_file(module)] if module else []
+        texts = [text for text in map(text_of, files) if text]
+        return bool(texts) and all(map(calls_elastic, texts))
+
+    return bool(named) and all(is_elastic(path, module) for path, module in named)
 
 
-def _places_of(path: str, wrapper: str) -> list[str]:
+def _places_of(path: str, wrapper: str, folders: list[str]) -> list[str]:
     """A wrapper may change to its own folder, or begin a path with a variable that holds it."""
-    below_variable = path.partition("/")[2]
-    folders = ("", os.path.dirname(wrapper))
-    return [os.path.join(folder, one) for one in (path, below_variable) for folder in folders]
+    roots, below_variable = ("", os.path.dirname(wrapper)), path.partition("/")[2]
+    for one in (path, below_variable):
+        places = [os.path.join(root, folder, one) for root in roots for folder in folders]
+        if found := list(filter(os.path.isfile, places)):
+            return found
+    return []

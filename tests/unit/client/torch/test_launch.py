@@ -190,7 +190,13 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
     ("line", "words", "wraps"),
     [
         ('python train.py "$@" 2>&1 | tee -a log.txt', "bin/run.sh", True),
-        ("python plain.py && exec python -u ./train.py", "bin/run.sh", True),
+        ("date && exec python -u ./train.py", "bin/run.sh", True),
+        ('if [ "$1" ]; then python plain.py; else python train.py; fi', "bin/run.sh", False),
+        ('if [ "$1" ]; then python "$X/tune.py"; else python train.py; fi', "bin/run.sh", False),
+        ('python "${SCRIPT:-train.py}"', "bin/run.sh", True),
+        ("cd src; python deep.py", "bin/run.sh", True),
+        ("PYTHONPATH=src:$PYTHONPATH python -m deep", "bin/run.sh", True),
+        ("cd src; python train.py", "bin/run.sh", False),
         ("python -m train", "bin/run.sh", True),
         ('cd "$(dirname "$0")"; python beside.py', "bin/run.sh", True),
         ('python "$HERE/beside.py"', "bin/run.sh", True),
@@ -203,14 +209,16 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
         pytest.param("a" * 500_000, "bin/run.sh", False, id="one long word"),
     ],
 )
-def test_a_wrapper_is_searched_for_a_file_that_calls_elastic(
+def test_a_wrapper_is_elastic_if_each_script_that_it_names_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, words: str, wraps: bool
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("bin").mkdir()
     Path("bin/run.sh").write_text(line)
     Path("plain.py").write_text("print('see train.py')")
-    for file in ("train.py", "bin/beside.py"):
+    Path("src").mkdir()
+    Path("src/train.py").write_text("print('an ordinary one')")
+    for file in ("train.py", "bin/beside.py", "src/deep.py"):
         Path(file).write_text("for world in elastic(model): pass")
     assert of("job", command=of_entrypoint("bash", words.split()))[1].wraps_elastic == wraps
     assert not of("job", command=of_entrypoint(sys.executable, ["plain.py"]))[1].wraps_elastic
