@@ -337,6 +337,15 @@ def behind_a_shell(**_: object) -> None:
     subprocess.run(roles.command(f"{__name__}:saves_at_the_end"), check=True)
 
 
+def behind_a_shell_that_stays(**_: object) -> None:
+    """In the first attempt, outlive a script that fails, as a shell with a retry loop does."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        subprocess.run(roles.command(f"{__name__}:raises_and_saves"), check=False)
+        signal.pause()
+    report("restarted")
+
+
 def two_scripts(**_: object) -> None:
     """Run two elastic scripts in turn, as a shell script might."""
     script = "from rdzv.torch import elastic\nfor world in elastic():\n with world: pass"

@@ -106,6 +106,16 @@ def test_a_node_stays_until_the_script_behind_its_shell_has_saved(
 
 
 @slow
+def test_a_shell_that_outlives_its_failed_script_does_not_keep_the_node_from_restarting(
+    cluster: Cluster,
+) -> None:
+    conf = {"pause_timeout": "3", "join_timeout": "15"}
+    node = Job(cluster, "1").add("cleanup:behind_a_shell_that_stays", conf, restarts=1)
+    node.wait_for("restarted", timeout_s=2 * TIMEOUT_S)
+    assert "sending SIGTERM to the shell" in node.log
+
+
+@slow
 def test_the_exit_of_another_worker_does_not_cut_the_cleanup_short(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("cleanup:raises_and_saves")
     node.error()

@@ -51,7 +51,7 @@ from rdzv.torch.inprocess.agent.supervisor import Supervisor
 from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, shutdown_timeout_s
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.port import LOOPBACK, ReservedPort
-from rdzv.torch.workers import Workers, find
+from rdzv.torch.workers import Workers, find, signal_group
 from rdzv_proto.messages import Done, Finished
 
 log = logging.getLogger("rdzv")
@@ -473,9 +473,7 @@ class RdzvHandler(RendezvousHandler):
     def _kill_unplaced_workers(self) -> None:
         """On a signal, a provisional rank 0 might save untrained weights over the checkpoint."""
         for pid in () if self._export.variables[worker.FENCE] else find("").ranks:
-            with contextlib.suppress(OSError):
-                # torch gives each worker a process group. The worker may be a shell script.
-                (os.killpg if os.getpgid(pid) == pid else os.kill)(pid, signal.SIGKILL)
+            signal_group(pid, signal.SIGKILL)
 
     def _exit_if_left(self) -> None:
         if self._supervisor is not None and (reason := self._supervisor.left):

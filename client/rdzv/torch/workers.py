@@ -42,6 +42,18 @@ def find(fence: str, proc: str = "/proc") -> Workers:
     return found
 
 
+def started_with(variable: str, value: str) -> list[int]:
+    """Return the workers that got this value from the agent, in whichever generation."""
+    environs = {pid: _environ(f"/proc/{pid}/environ") for pid in _children("/proc")}
+    return [pid for pid, one in environs.items() if one.get(variable) == value and "RANK" in one]
+
+
+def signal_group(pid: int, number: int) -> None:
+    """torch gives each worker a process group. The worker may be a shell script."""
+    with contextlib.suppress(OSError):
+        (os.killpg if os.getpgid(pid) == pid else os.kill)(pid, number)
+
+
 def unconnected(pids: Iterable[int], port: int, proc: str = "/proc") -> set[int]:
     """Return the workers that have no connection to this port. One that is gone raises OSError.
 

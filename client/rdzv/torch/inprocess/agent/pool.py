@@ -18,6 +18,7 @@ from rdzv.engine import forks
 from rdzv.engine.background import WriteLine, log
 from rdzv.torch.inprocess.channel import (
     SHOW_STACKS,
+    VARIABLE,
     Attachment,
     Channel,
     Did,
@@ -29,6 +30,7 @@ from rdzv.torch.inprocess.channel import (
 )
 from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
 from rdzv.torch.launch import SHUTDOWN_S
+from rdzv.torch.workers import signal_group, started_with
 
 LASTING = {
     Did.LEAVE, Did.SIGTERM, Did.SET_HANDLER, Did.FAIL, Did.EXIT, Did.DETACH, Did.GIVE_UP,
@@ -183,6 +185,13 @@ class Pool:
         for worker in failed:
             worker.signal(signal.SIGKILL)
         return bool(failed)
+
+    def signal_shells(self, number: int) -> bool:
+        """Signal what torchrun has started and still waits for. Return False if there is none."""
+        shells = started_with(VARIABLE, self.address)
+        for pid in shells:
+            signal_group(pid, number)
+        return bool(shells)
 
     def stop_the_rest(self) -> None:
         """If a worker has died, signal those still in the loop. A shell may hide that death from

@@ -1,6 +1,7 @@
 """Ends the workers that outstay their time once their node has had its last world."""
 
 import math
+import signal
 from collections.abc import Callable
 
 from rdzv.torch.inprocess.agent.pool import Pool
@@ -18,8 +19,9 @@ class Stopping:
 
     def __init__(self, pool: Pool, warn: Callable[[str], None]) -> None:
         self._pool, self._warn = pool, warn
-        self._signal_at = self._kill_at = self._kill_silent_at = math.inf
+        self._signal_at = self._kill_at = self._kill_silent_at = self._end_shells_at = math.inf
         self._shutdown_until = -math.inf
+        self._shell_signal = signal.SIGTERM
         self._may_save: Callable[[], bool] | None = None
         """Set from a failure until the other workers have had their chance to save."""
 
@@ -35,7 +37,7 @@ class Stopping:
         self._kill_silent_at = now + SHUTDOWN_S
 
     def cancel(self) -> None:
-        self._signal_at = self._kill_at = self._kill_silent_at = math.inf
+        self._signal_at = self._kill_at = self._kill_silent_at = self._end_shells_at = math.inf
 
     def act(self, now: float) -> float:
         """Return when to call this again."""
@@ -47,12 +49,17 @@ class Stopping:
             self._kill_silent_at = math.inf
         if now >= self._kill_at:
             self._kill(now)
-        return min(self._signal_at, self._kill_at, self._kill_silent_at)
+        if now >= self._end_shells_at:
+            self._end_shells(now)
+        return min(self._signal_at, self._kill_at, self._kill_silent_at, self._end_shells_at)
 
     def _kill(self, now: float) -> None:
         pool = self._pool
         if now < self._shutdown_until and any(worker.gone for worker in pool.workers):
             self._kill_at = self._shutdown_until  # The others have had their signal.
+            return
+        if all(worker.gone for worker in pool.workers):
+            self._kill_at, self._end_shells_at = math.inf, now
             return
         self._warn("killing the workers, which have not exited since")
         may_save, self._may_save = self._may_save, None
@@ -60,4 +67,13 @@ class Stopping:
             self._signal_at, self._kill_at = now + CHECK_S, now + pool.shutdown_s + STOPPING_S
         else:
             pool.kill()
-            self._kill_at = math.inf
+            self._kill_at, self._end_shells_at = math.inf, now + SHUTDOWN_S
+
+    def _end_shells(self, now: float) -> None:
+        """A shell may retry its script or wait for a helper, and torchrun then sees no failure."""
+        if self._pool.signal_shells(self._shell_signal):
+            name = self._shell_signal.name
+            self._warn(f"sending {name} to the shell around a worker, which has not exited since")
+            self._shell_signal, self._end_shells_at = signal.SIGKILL, now + SHUTDOWN_S
+        else:
+            self._end_shells_at = math.inf

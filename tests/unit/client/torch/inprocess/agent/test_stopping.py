@@ -1,7 +1,8 @@
 """When the workers of a node that cannot go on are killed."""
 
 import math
-from unittest.mock import Mock
+import signal
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -20,10 +21,19 @@ def test_workers_have_the_shutdown_timeout_once_one_has_exited(gone: bool, kille
     stopping = Stopping(pool := pool_with(gone=gone), Mock())
     stopping.after_failure(0, 30, 30, lambda: False)
     now = 0.0
-    while (due := stopping.act(now)) < math.inf:
-        assert not pool.kill.called
+    while (due := stopping.act(now)) < math.inf and not pool.kill.called:
         now = due
     assert (now, pool.kill.call_count) == (killed_at, 1)
+
+
+def test_a_shell_that_outlives_its_killed_worker_is_asked_to_end_and_then_killed() -> None:
+    stopping = Stopping(pool := Mock(shutdown_s=30, workers=[Mock(gone=False)]), Mock())
+    stopping.after_failure(0, 30, 30, lambda: False)
+    assert stopping.act(30) == 60
+    assert not pool.signal_shells.called  # It may still upload a log.
+    pool.workers[0].gone, pool.signal_shells.side_effect = True, [True, True, False]
+    assert [stopping.act(now) for now in (60, 90, 120)] == [90, 120, math.inf]
+    assert pool.signal_shells.call_args_list[:2] == [call(signal.SIGTERM), call(signal.SIGKILL)]
 
 
 @pytest.mark.parametrize("is_in_touch", [True, False])
