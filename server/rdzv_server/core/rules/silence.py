@@ -189,17 +189,22 @@ def has_served(tables: Tables) -> bool:
 
 
 def none_connected(tables: Tables) -> bool:
-    return all(one.suspect for one in _witnesses(tables))
+    return all(map(_seems_disconnected, _witnesses(tables)))
 
 
 def deserted(tables: Tables) -> bool:
     """Return True if nodes have reached this server, and all have lost their connections."""
     came = False
     for one in _witnesses(tables):
-        if not one.suspect:
+        if not _seems_disconnected(one):
             return False
         came |= one.seen_since_start
     return came
+
+
+def _seems_disconnected(session: Session) -> bool:
+    """The end of a connection waits behind its requests, so old ones prove nothing."""
+    return session.suspect or session.arrived_at < session.heard_at
 
 
 def _unheard(tables: Tables, evidence: _Evidence) -> list[Session]:

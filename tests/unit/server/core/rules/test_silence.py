@@ -49,6 +49,18 @@ def test_l7_requests_that_waited_in_the_server_do_not_hide_an_outage(
     assert lab.reported("generation_ended")
 
 
+@pytest.mark.parametrize("still_sends", [False, True])
+def test_requests_that_waited_in_the_server_do_not_hide_that_its_proxy_has_died(
+    lab: Lab, still_sends: bool
+) -> None:
+    tenant = lab.node("tenant", peer="10.0.2.1", rules=policy(1)).join()
+    lab.advance(2)
+    lab.core.note_old_input(tenant.wire.conn, 0.0 if still_sends else 2.0)
+    tenant.beat()
+    tables = lab.core.tables
+    assert silence.deserted(tables) == silence.none_connected(tables) != still_sends
+
+
 @pytest.mark.parametrize("comes", [True, False])
 def test_a_join_times_out_only_when_the_missing_nodes_could_have_come(
     lab: Lab, comes: bool
