@@ -67,6 +67,8 @@ _ADVICE: dict[Cause, str] = {
     "access": "the server's user must own the files and be able to write to their directory",
 }
 
+_READ_ONLY = "mount it for writing; after a disk error the kernel remounts it, and its log says so"
+
 
 def translate(error: sqlite3.Error | OSError, path: str, doing: str) -> StorageError:
     """Return an error with advice for the operator. `doing` completes "cannot ..."."""
@@ -78,7 +80,9 @@ def translate(error: sqlite3.Error | OSError, path: str, doing: str) -> StorageE
         why = str(error)
     if (cause == "io" or "unable to open" in why) and _no_room(path):
         cause = "full"
-    return StorageError(f"{path}: cannot {doing}: {why}: {_ADVICE[cause]}", cause)
+    is_read_only = isinstance(error, OSError) and error.errno == errno.EROFS
+    advice = _READ_ONLY if is_read_only else _ADVICE[cause]
+    return StorageError(f"{path}: cannot {doing}: {why}: {advice}", cause)
 
 
 def corrupt(path: str, what: str) -> StorageError:

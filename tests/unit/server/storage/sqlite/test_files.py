@@ -165,6 +165,7 @@ def test_os_errors_are_classified(number: int, cause: Cause, tmp_path: Path) -> 
     error = files.translate(OSError(number, "so it is"), str(tmp_path / "a.db"), "write it")
     assert error.cause == cause
     assert str(error).startswith(f"{tmp_path}/a.db: cannot write it: so it is: ")
+    assert ("mount it for writing" in str(error)) == (number == errno.EROFS)
 
 
 @pytest.mark.parametrize(
