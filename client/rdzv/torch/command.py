@@ -190,8 +190,9 @@ def wraps_elastic(command: Command, text: bytes) -> bool:
         return False
     lines = [] if b"\0" in text else text.decode(errors="replace").splitlines()
     code = [line for line in lines if not line.lstrip().startswith("#")]
+    whole = os.path.expandvars("\n".join([" ".join(command.arguments), *code]))
     # The dash in `${SCRIPT:-train.py}` is no part of the name.
-    whole = "\n".join([" ".join(command.arguments), *code]).replace(":-", " ")
+    whole = whole.replace(":-", " ").replace("~/", os.path.expanduser("~/"))
     folders = ["", *dict.fromkeys(_NAMES_FOLDER.findall(whole))][: FOLDERS_MAX + 1]
     named = dict.fromkeys(_NAMES_PYTHON.findall(whole))
 

@@ -89,7 +89,7 @@ def _why_not(run: Run, member: Member | None, workers: msg.WorkerStage, launch: 
     if not known or (member is not None and member.seat is not None):
         return ""
     is_handed_over = run.policy is not None and run.policy.max_nodes > 1
-    if not is_handed_over or _file_name(launch) in map(_file_name, known):
+    if not is_handed_over or any(_has_same_script(launch, one) for one in known):
         return ""
     if workers == "stopped" and not _can_warm_up(run, launch):
         return (
@@ -249,6 +249,11 @@ def _is_elastic(run: Run, launch: msg.Launch) -> bool:
 
 def _file_name(launch: msg.Launch) -> str:
     return launch.script.rpartition("/")[2]
+
+
+def _has_same_script(new: msg.Launch, known: msg.Launch) -> bool:
+    """A wrapper such as `nice` gets its script as an argument, which may be a wrong one."""
+    return _file_name(new) == _file_name(known) and (new.wraps_elastic or not known.wraps_elastic)
 
 
 def _runs_alike(new: msg.Launch, known: msg.Launch) -> bool:

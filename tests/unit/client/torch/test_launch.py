@@ -196,6 +196,7 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
         ('python "${SCRIPT:-train.py}"', "bin/run.sh", True),
         ("cd src; python deep.py", "bin/run.sh", True),
         ("PYTHONPATH=src:$PYTHONPATH python -m deep", "bin/run.sh", True),
+        ("python $HOME/src/deep.py; python ~/bin/../src/deep.py", "bin/run.sh", True),
         ("cd src; python train.py", "bin/run.sh", False),
         ("python -m train", "bin/run.sh", True),
         ('cd "$(dirname "$0")"; python beside.py', "bin/run.sh", True),
@@ -216,6 +217,7 @@ def test_a_wrapper_is_elastic_if_each_script_that_it_names_is(
     Path("bin").mkdir()
     Path("bin/run.sh").write_text(line)
     Path("plain.py").write_text("print('see train.py')")
+    monkeypatch.setenv("HOME", str(tmp_path))
     Path("src").mkdir()
     Path("src/train.py").write_text("print('an ordinary one')")
     for file in ("train.py", "bin/beside.py", "src/deep.py"):

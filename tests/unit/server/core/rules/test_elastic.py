@@ -111,6 +111,20 @@ def test_another_command_warms_up_if_it_is_unlikely_to_train_alone(
     assert (new.code is ErrorCode.WARM_UP_FIRST) == warms_up
 
 
+@pytest.mark.parametrize(
+    ("arguments", "code"),
+    [(b"trian.py", ErrorCode.POLICY_MISMATCH), (b"train.py", ErrorCode.WARM_UP_FIRST)],
+)
+def test_a_wrapper_that_is_given_another_script_does_not_restart_the_job(
+    lab: Lab, arguments: bytes, code: ErrorCode
+) -> None:
+    right = msg.Launch(script="nice", arguments=b"train.py", wraps_elastic=True)
+    training(lab, policy(2), "a", "b", launch=right)
+    new = lab.node("c", rules=policy(2))
+    new.join(workers="stopped", launch=msg.Launch(script="nice", arguments=arguments))
+    assert new.code is code
+
+
 @pytest.mark.parametrize("other", ["trains", "waits", "has failed and saves"])
 def test_other_arguments_warm_up_while_a_node_may_have_the_state(lab: Lab, other: str) -> None:
     rules = policy(3)
