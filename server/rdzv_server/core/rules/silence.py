@@ -204,7 +204,8 @@ def deserted(tables: Tables) -> bool:
 
 def _seems_disconnected(session: Session) -> bool:
     """The end of a connection waits behind its requests, so old ones prove nothing."""
-    return session.suspect or session.arrived_at < session.heard_at
+    is_cut = session.connection is not None and session.connection.is_cut
+    return session.suspect or is_cut or session.arrived_at < session.heard_at
 
 
 def _unheard(tables: Tables, evidence: _Evidence) -> list[Session]:

@@ -8,6 +8,7 @@ import pytest
 from rdzv.session.heartbeat import INTERVAL_S_MAX
 from rdzv_proto.auth import EVERYTHING
 from rdzv_proto.messages import CloseRun
+from rdzv_server.core import events
 from rdzv_server.core.rules import silence
 from rdzv_server.core.rules.silence import CUT_OFF_S_MAX, OUT_OF_REACH_S, VISIT_S, out_of_reach
 from rdzv_server.core.rules.status import server_status
@@ -59,6 +60,16 @@ def test_requests_that_waited_in_the_server_do_not_hide_that_its_proxy_has_died(
     tenant.beat()
     tables = lab.core.tables
     assert silence.deserted(tables) == silence.none_connected(tables) != still_sends
+
+
+def test_a_node_that_was_cut_for_not_reading_does_not_hide_that_the_proxy_has_died(
+    lab: Lab,
+) -> None:
+    tenant = lab.node("tenant", peer="10.0.2.1", lease_s=3600, rules=policy(1)).join()
+    assert not silence.deserted(lab.core.tables)
+    lab.handle(events.Unread(tenant.wire.conn))
+    assert silence.deserted(lab.core.tables)
+    assert silence.none_connected(lab.core.tables)
 
 
 @pytest.mark.parametrize("comes", [True, False])
