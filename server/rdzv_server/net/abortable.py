@@ -16,7 +16,7 @@ class Abortable(asyncio.Protocol):
         """Note how much of its input TLS has yet to decrypt."""
 
     def note_old_input(self) -> None:
-        """Note that its next input has waited in the server."""
+        """Note that its next input waits in the server, or has waited."""
 
     def abort(self) -> None:
         raise NotImplementedError

@@ -60,7 +60,6 @@ lost. New connections share their time, so more frames would delay members that 
 UNPROVED_FRAMES_MAX = 2
 """If tokens are required, the second frame must be the proof. A flood would cost more otherwise."""
 
-
 PAUSE_S = 0.05
 """A connection with too many postponed requests is checked again after this long."""
 
@@ -93,7 +92,7 @@ class Host(Protocol):
         """Remove a connection from the core, even if its socket is still draining."""
 
     def note_old_input(self, stream: Stream) -> None:
-        """Announce that its next requests have waited in the server."""
+        """Announce that its next requests wait in the server, or have waited."""
 
     def received(self, connection: "Connection", request_id: int, message: msg.AnyRequest) -> None:
         """Pass a request to the core. `Pace.begin` must have been called."""
@@ -157,8 +156,10 @@ class Connection(FrameStream):
             if not self._open:
                 return
         self.feed(data)
-        if self._paused and not self._opening_frames:
-            self._host.admission.queued(self, True)
+        if self._paused:
+            self.note_old_input()
+            if not self._opening_frames:
+                self._host.admission.queued(self, True)
         if self._input_bytes or self.postponed is not None or len(self._frames):
             self._recount_input()
         if self.postponed is not None and self.postponed.full and self._source():

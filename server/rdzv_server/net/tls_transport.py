@@ -174,6 +174,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         size = len(self._rest)
         if not self._deferred:
             self._work()
+        if self._deferred:
+            self._protocol.note_old_input()
         if self._rest:  # The view keeps all of it until its end.
             self._hold(size)
 

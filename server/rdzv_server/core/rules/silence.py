@@ -94,6 +94,7 @@ def check(tables: Tables, *, before_expiry: bool = False) -> list[Session]:
     state.checked_at = tables.t
     if doubts:
         state.doubted_at = tables.t
+    state.disconnects.end_queues(lambda one: tables.sessions[one].heard_at)
     _note_exchanges(tables)
     heard_at = _last_heard_at(tables)
     usual_at = _last_heard_at(tables, USUAL_LEASE_S) if doubts else heard_at

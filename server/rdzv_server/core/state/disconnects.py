@@ -5,8 +5,7 @@ be thousands, so each one is counted in constant time.
 """
 
 import math
-from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from msgspec import Struct, field
 
@@ -25,7 +24,7 @@ BURST_MIN = 3
 """Two broken connections are still more likely two dead nodes."""
 
 QUEUED_S = 2.0
-"""The server returns to a connection with a queue of requests well within this time."""
+"""A node that is heard this long after its last queue has got through all of it."""
 
 
 class Burst(Struct):
@@ -75,8 +74,8 @@ class ServerBurst(Burst):
 
     _absent: set[int] = field(default_factory=set)
     """The nodes that have lost their connection, in this burst or earlier."""
-    _queued: OrderedDict[int, float] = field(default_factory=OrderedDict)
-    """When each connected node last had a queue of requests, the oldest first."""
+    _queued: dict[int, float] = field(default_factory=dict)
+    """When each connected node last had a queue of requests."""
 
     def add(self, session_id: int, now: float) -> None:
         """Count a broken connection. After a pause, it starts a new burst."""
@@ -85,8 +84,6 @@ class ServerBurst(Burst):
             self._away.clear()
             self._new.clear()
         self._count(session_id, now)
-        while self._queued and next(iter(self._queued.values())) < now - QUEUED_S:
-            self._queued.popitem(last=False)
 
     def note_restored(self, session_ids: Iterable[int]) -> None:
         """After a restart of the server, no node has a connection yet."""
@@ -100,7 +97,12 @@ class ServerBurst(Burst):
         """The end of this connection would wait behind its requests, so it may be broken too."""
         if session_id not in self._absent:
             self._queued[session_id] = now
-            self._queued.move_to_end(session_id)
+
+    def end_queues(self, heard_at: Callable[[int], float]) -> None:
+        """Time alone ends no queue, because a busy server may take long to return to it."""
+        self._queued = {
+            one: at for one, at in self._queued.items() if heard_at(one) < at + QUEUED_S
+        }
 
     def remove(self, session_id: int) -> None:
         super().remove(session_id)

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import math
 import socket
 import threading
 from collections.abc import AsyncIterator
@@ -279,7 +280,7 @@ async def test_a_session_that_is_not_read_counts_as_alive(rig: Rig, disk: Mock) 
 
 
 @pytest.mark.parametrize("is_paused", [False, True])
-async def test_l7_a_request_that_has_waited_is_as_old_as_its_peers_last_packet(
+async def test_l7_a_request_that_has_waited_is_as_old_as_its_peers_last_progress(
     rig: Rig, disk: Mock, monkeypatch: pytest.MonkeyPatch, is_paused: bool
 ) -> None:
     node = await rig.node("a", 60)
@@ -294,6 +295,18 @@ async def test_l7_a_request_that_has_waited_is_as_old_as_its_peers_last_packet(
     if not is_paused:
         disk.commit.side_effect = None
     await until(lambda: session.arrived_at < session.heard_at - 20)
+
+
+async def test_b32_a_queue_is_known_before_the_server_first_returns_to_it(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = await rig.node("a", 60)
+    (end,) = rig.server._connections.values()
+    monkeypatch.setattr(rig.server, "note_old_input", noted := Mock())
+    end.share.rests_until = math.inf
+    for _ in range(3):
+        node.send(msg.KvAdd(key="n", delta=1))
+    await until(lambda: noted.called)
 
 
 async def test_answers_that_one_write_releases_are_encoded_as_they_are_read(rig: Rig) -> None:

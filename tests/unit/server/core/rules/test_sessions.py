@@ -364,7 +364,9 @@ def test_b32_clients_without_a_socket_do_not_hide_a_fault(lab: Lab, gone_by: str
     assert all(lab.run(run).live is not None for run in "xy")
 
 
-@pytest.mark.parametrize("queue", ["waits", "has ended", "waits on a lost connection"])
+@pytest.mark.parametrize(
+    "queue", ["waits", "waits long", "has ended", "waits on a lost connection"]
+)
 def test_b32_connections_whose_end_waits_behind_requests_do_not_hide_a_fault(
     lab: Lab, queue: str
 ) -> None:
@@ -374,6 +376,8 @@ def test_b32_connections_whose_end_waits_behind_requests_do_not_hide_a_fault(
         lab.core.note_old_input(node.wire.conn, 0.0)
     if queue == "has ended":
         beat_all(lab, nodes + others, QUEUED_S + 1)
+    elif queue == "waits long":
+        beat_all(lab, nodes, QUEUED_S + 1)
     elif queue == "waits on a lost connection":  # It must not be subtracted twice.
         lab.world(*"klmn", run="healthy")
         for node in others:
@@ -381,8 +385,8 @@ def test_b32_connections_whose_end_waits_behind_requests_do_not_hide_a_fault(
             lab.core.note_old_input(node.wire.conn, 0.0)
     for node in nodes:
         node.lose()
-    lab.advance(3)
-    assert (lab.run("x").live is not None) == (queue == "waits")
+    lab.advance(1.5 if queue == "waits long" else 3)  # The neighbour's lease is 5 s.
+    assert (lab.run("x").live is not None) == (queue in ("waits", "waits long"))
 
 
 @pytest.mark.parametrize("last_first", [False, True])
