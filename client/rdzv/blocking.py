@@ -255,8 +255,10 @@ class Client(BaseClient):
             exit_code: The exit code of the worker that failed.
             timeout: Seconds to wait for the server's confirmation.
         """
-        request = operations.leave(kind, detail, exit_code)
-        self._calls.ask(request, msg.Done, arguments.seconds(timeout))
+        self._leave(operations.leave(kind, detail, exit_code), arguments.seconds(timeout))
+
+    def _leave(self, request: msg.Leave, timeout_s: float) -> None:
+        self._calls.ask(request, msg.Done, timeout_s)
         self._untrack()
 
     def close_run(self, detail: str = "") -> None:

@@ -1,6 +1,7 @@
 """Elastic jobs whose workers fail or hang."""
 
 import re
+import signal
 
 import pytest
 
@@ -61,6 +62,24 @@ def test_a_newcomer_that_dies_in_the_middle_of_the_weights_fails_alone(cluster: 
         assert len(newcomer.events("world")) == (transfer == "ddp")
         job.trains([healthy])
         assert healthy.starts == 1
+
+
+def test_a_replacement_without_its_data_does_not_end_a_job_of_a_fixed_size(
+    cluster: Cluster,
+) -> None:
+    job = Job(cluster, "2", restarts=0)
+    healthy, gone = nodes = [job.add("transfers:large") for _ in range(2)]
+    job.trains(nodes)
+    gone.signal(signal.SIGTERM)
+    gone.error()
+    wrong = job.add("transfers:large", environment={"DATA": "mistyped"})
+    assert wrong.wait() == 1
+    assert wrong.events("world")
+    right = job.add("transfers:large")
+    job.trains([healthy, right])
+    assert healthy.starts == 1
+    kill(right.worker_pids()[0])  # Once it has trained, its failure is the job's.
+    assert "cannot continue" in healthy.error()
 
 
 def test_only_the_node_with_a_failed_worker_restarts_and_keeps_its_rank(cluster: Cluster) -> None:

@@ -53,6 +53,8 @@ def large(**_: object) -> None:
         with world:
             report("world", source=world.restored_from)
             ddp = DistributedDataParallel(model)
+            if path := os.environ.get("DATA"):
+                os.stat(path)
             while True:
                 optimizer.zero_grad()
                 ddp(torch.ones(2)).sum().backward()

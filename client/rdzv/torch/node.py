@@ -26,7 +26,7 @@ from rdzv.errors import (
     RunFailed,
     RunFinished,
 )
-from rdzv.operations import CONNECT_S, OPERATION_S, LeaveKind, kv_set, printable
+from rdzv.operations import CONNECT_S, OPERATION_S, LeaveKind, kv_set, leave, printable
 from rdzv.torch import store_sockets
 from rdzv.torch.allocation import find_allocation
 from rdzv.torch.launch import find_command, identify
@@ -83,6 +83,8 @@ class Node:
         self.server_store = client.options.worker_store == "server"
         self.network = NetworkRecord()
         self.ended = False
+        self.has_stepped = False
+        """An elastic worker of this node has begun a step, before its last restart or since."""
         self._port: ReservedPort | None = None
         self._next_port: ReservedPort | None = None
         self._probe: Probe | None = None
@@ -178,8 +180,9 @@ class Node:
         if self.engine.welcome is None:
             return
         timeout_s = self._leave_timeout_s(kind, timeout_s)
+        request = replace(leave(kind, detail, exit_code), no_step=not self.has_stepped)
         try:
-            self.client.leave(kind, detail, exit_code=exit_code, timeout=timeout_s)
+            self.client._leave(request, timeout_s)
         except RdzvError as error:
             run = self.client.options.run
             log.warning("rdzv[%s] left without telling the server: %s", run, error.message)

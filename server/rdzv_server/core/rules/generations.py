@@ -125,6 +125,7 @@ def _note_newcomers(tables: Tables, run: Run, members: Sequence[Member], *, elas
     for member in members if run.formed else ():
         member.connecting = pauses and (member.connecting or member.seat is None)
         member.on_trial = pauses and (member.on_trial or member.seat is None)
+        member.came_late = pauses and (member.came_late or member.seat is None)
         if member.seat is None and not elastic:
             member.admitted_at, member.read_only_s = tables.t, tables.read_only_s
 

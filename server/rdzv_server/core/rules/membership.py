@@ -129,6 +129,7 @@ def leave(tables: Tables, session: Session, ask: msg.Leave) -> msg.Done:
         "node_left", run=run.id, node=member.node_id, fence=run.fence, kind=ask.kind, reason=text
     )
     ended = msg.Ended(kind=ask.kind, reason=text, node_id=member.node_id, exit_code=ask.exit_code)
+    member.on_trial |= member.came_late and ask.no_step  # Its data may be missing, for example.
     generations.depart(tables, run, member, ended)
     return msg.Done()
 
@@ -387,7 +388,8 @@ def _begin_job(tables: Tables, run: Run, session: Session, ask: msg.Join) -> Non
     run.flaps = Flaps()
     run.warned.clear()
     for member in run.members.values():
-        member.admitted_at, member.connecting, member.on_trial = None, False, False
+        member.admitted_at = None
+        member.connecting = member.on_trial = member.came_late = False
         if member.seat is not None:
             member.seat = None
             roster.recount(run, member)

@@ -288,6 +288,8 @@ class Member:
     """An elastic job has paused for it, and its workers do not have the state yet."""
     on_trial: bool = False
     """It has had no state since it came into an elastic job, so its failure is not the job's."""
+    came_late: bool = False
+    """It came into a running elastic job, and all workers have not restarted since."""
     successor: bool = False
     """It belongs to the next job under this run id, and waits for the current one to end."""
     missed: msg.Fence | None = None

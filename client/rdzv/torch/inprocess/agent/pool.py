@@ -125,6 +125,10 @@ class Pool:
     def complete(self) -> bool:
         return bool(self.workers) and len(self.workers) == self.workers[0].place.local_size
 
+    @property
+    def has_stepped(self) -> bool:
+        return bool(self.first(Did.PROGRESS, Did.OWN_STEP))
+
     def first(self, *kinds: Did) -> tuple[LocalWorker, Update] | None:
         """Return a worker that has sent one of these updates."""
         found = ((w, w.said[kind]) for kind in kinds for w in self.workers if kind in w.said)
@@ -139,7 +143,7 @@ class Pool:
 
     def ask_for_step(self) -> None:
         """Make `awaits_step` true until a worker begins one. Some scripts never do."""
-        self._asked_for_step = bool(self.first(Did.PROGRESS, Did.OWN_STEP))
+        self._asked_for_step = self.has_stepped
         for worker in self.workers if self._asked_for_step else ():
             worker.said.pop(Did.STEP, None)
             worker.channel.send(Order(Do.REPORT_STEP, self.world))

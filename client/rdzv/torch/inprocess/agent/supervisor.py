@@ -179,12 +179,12 @@ class Supervisor:
         """Return since when supervisors have crashed without a step in between, or infinity."""
         if not self.crash:
             return math.inf
-        has_stepped = self._pool.first(Did.PROGRESS, Did.OWN_STEP)
-        return min(time.monotonic(), math.inf if has_stepped else earlier)
+        return min(time.monotonic(), math.inf if self._pool.has_stepped else earlier)
 
     def close(self, *, outlast: bool = False) -> None:
         if outlast:
             self._pool.outlast()
+        self._node.has_stepped |= self._pool.has_stepped
         self._closed = True
         self._pool.wake()
         self._thread.start()  # It closes the pool.

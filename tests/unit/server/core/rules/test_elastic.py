@@ -762,6 +762,23 @@ def test_a_replacement_that_fails_before_it_has_the_state_does_not_stop_the_job(
         assert a.assignment.world_size == 2
 
 
+@pytest.mark.parametrize(
+    ("who", "no_step", "goes_on"), [("c", True, True), ("c", False, False), ("a", True, False)]
+)
+def test_only_a_replacement_that_fails_before_its_first_step_leaves_the_job_waiting(
+    lab: Lab, who: str, no_step: bool, goes_on: bool
+) -> None:
+    a, b = training(lab, policy(2), "a", "b")
+    b.leave("drained")
+    join(c := lab.node("c", rules=policy(2)), a)
+    c.ask(msg.WorkersUp(fence=c.live_fence(), elastic=True))
+    failing, other = (c, a) if who == "c" else (a, c)
+    join(failing, workers="starting")
+    join(other)
+    failing.leave("failed", no_step=no_step)
+    assert (other.code is None) == goes_on
+
+
 def test_a_replacement_counts_like_any_node_once_all_workers_have_restarted(lab: Lab) -> None:
     rules = policy(2)
     a, b = training(lab, rules, "a", "b")
