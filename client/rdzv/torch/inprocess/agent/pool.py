@@ -55,6 +55,9 @@ STUCK_CHILDREN_MAX = 32
 Otherwise a child is gone within milliseconds, and this many never pile up.
 """
 
+REFUSED_TRIES_MAX = 3
+"""A shell may start a second elastic program by mistake, and go on. One in a loop never ends."""
+
 _REAPER = "rdzv-hang-up"
 
 
@@ -109,6 +112,7 @@ class Pool:
         self.completed_at = math.inf
         """When the first worker completed the loop in this world."""
         self._release: Order | None = None
+        self._refused = 0
         self._closed = self._asked_for_step = False
         self._listener = new_socket()
         self._listener.bind(f"\0{self.address}")
@@ -124,6 +128,11 @@ class Pool:
     @property
     def complete(self) -> bool:
         return bool(self.workers) and len(self.workers) == self.workers[0].place.local_size
+
+    @property
+    def is_retried(self) -> bool:
+        """True if a shell keeps starting its elastic script again."""
+        return 0 < REFUSED_TRIES_MAX * len(self.workers) <= self._refused
 
     @property
     def has_stepped(self) -> bool:
@@ -302,6 +311,7 @@ class Pool:
             return
         place, taken = update.attachment, {worker.place.first_rank for worker in self.workers}
         if place is None or place.first_rank in taken or self.complete:
+            self._refused += 1
             channel.send(Order(Do.REFUSE, self.world))  # A closed socket would mean a dead agent.
             return
         self.workers.append(LocalWorker(channel, pid, place))

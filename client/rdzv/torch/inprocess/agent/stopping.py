@@ -19,9 +19,9 @@ class Stopping:
 
     def __init__(self, pool: Pool, warn: Callable[[str], None]) -> None:
         self._pool, self._warn = pool, warn
-        self._signal_at = self._kill_at = self._kill_silent_at = self._end_shells_at = math.inf
+        self._signal_at = self._kill_at = self._kill_silent_at = math.inf
         self._shutdown_until = -math.inf
-        self._shell_signal = signal.SIGTERM
+        self._shells = _Shells(pool, warn)
         self._may_save: Callable[[], bool] | None = None
         """Set from a failure until the other workers have had their chance to save."""
 
@@ -31,13 +31,14 @@ class Stopping:
         """Give the failed worker `cleanup_s`. `may_save` says that no other node has trained on."""
         self._signal_at, self._kill_at = now + timeout_s, now + cleanup_s
         self._shutdown_until, self._may_save = now + self._pool.shutdown_s, may_save
+        self._shells.patience_s = timeout_s
 
     def after_silence(self, now: float) -> None:
         """A worker that does not even answer is not saving, and needs no longer timeout."""
         self._kill_silent_at = now + SHUTDOWN_S
 
     def cancel(self) -> None:
-        self._signal_at = self._kill_at = self._kill_silent_at = self._end_shells_at = math.inf
+        self._signal_at = self._kill_at = self._kill_silent_at = self._shells.not_before = math.inf
 
     def act(self, now: float) -> float:
         """Return when to call this again."""
@@ -49,9 +50,10 @@ class Stopping:
             self._kill_silent_at = math.inf
         if now >= self._kill_at:
             self._kill(now)
-        if now >= self._end_shells_at:
-            self._end_shells(now)
-        return min(self._signal_at, self._kill_at, self._kill_silent_at, self._end_shells_at)
+        # The shell may be copying the only checkpoint.
+        is_saving = self._kill_at < math.inf and self._may_save is not None and self._may_save()
+        shells_at = self._shells.act(now, is_saving=is_saving)
+        return min(self._signal_at, self._kill_at, self._kill_silent_at, shells_at)
 
     def _kill(self, now: float) -> None:
         pool = self._pool
@@ -59,7 +61,7 @@ class Stopping:
             self._kill_at = self._shutdown_until  # The others have had their signal.
             return
         if all(worker.gone for worker in pool.workers):
-            self._kill_at, self._end_shells_at = math.inf, now
+            self._kill_at = math.inf
             return
         self._warn("killing the workers, which have not exited since")
         may_save, self._may_save = self._may_save, None
@@ -67,13 +69,31 @@ class Stopping:
             self._signal_at, self._kill_at = now + CHECK_S, now + pool.shutdown_s + STOPPING_S
         else:
             pool.kill()
-            self._kill_at, self._end_shells_at = math.inf, now + SHUTDOWN_S
+            self._kill_at = math.inf
 
-    def _end_shells(self, now: float) -> None:
-        """A shell may retry its script or wait for a helper, and torchrun then sees no failure."""
-        if self._pool.signal_shells(self._shell_signal):
-            name = self._shell_signal.name
-            self._warn(f"sending {name} to the shell around a worker, which has not exited since")
-            self._shell_signal, self._end_shells_at = signal.SIGKILL, now + SHUTDOWN_S
-        else:
-            self._end_shells_at = math.inf
+
+class _Shells:
+    """A shell may retry its script or wait for a helper, and torchrun then sees no failure."""
+
+    def __init__(self, pool: Pool, warn: Callable[[str], None]) -> None:
+        self._pool, self._warn = pool, warn
+        self.patience_s = math.inf
+        """How long a shell may outlive the workers. Unless they have failed, it may do anything."""
+        self.not_before = -math.inf
+        self._gone_at = math.inf
+        self._signal = signal.SIGTERM
+
+    def act(self, now: float, *, is_saving: bool) -> float:
+        """Return when to call this again."""
+        pool = self._pool
+        if not all(worker.gone for worker in pool.workers):
+            return math.inf
+        self._gone_at = min(self._gone_at, now)
+        due = math.inf if is_saving else self._gone_at + self.patience_s
+        if now < (due := max(now if pool.is_retried else due, self.not_before)):
+            return due
+        self.not_before = math.inf
+        if pool.signal_shells(self._signal):
+            self._warn(f"sending {self._signal.name} to the shell around a worker that has exited")
+            self._signal, self.not_before = signal.SIGKILL, now + SHUTDOWN_S
+        return self.not_before

@@ -2,7 +2,7 @@
 
 import math
 import signal
-from unittest.mock import Mock, call
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,19 +21,41 @@ def test_workers_have_the_shutdown_timeout_once_one_has_exited(gone: bool, kille
     stopping = Stopping(pool := pool_with(gone=gone), Mock())
     stopping.after_failure(0, 30, 30, lambda: False)
     now = 0.0
-    while (due := stopping.act(now)) < math.inf and not pool.kill.called:
+    while (due := stopping.act(now)) < math.inf:
+        assert not pool.kill.called
         now = due
     assert (now, pool.kill.call_count) == (killed_at, 1)
 
 
-def test_a_shell_that_outlives_its_killed_worker_is_asked_to_end_and_then_killed() -> None:
-    stopping = Stopping(pool := Mock(shutdown_s=30, workers=[Mock(gone=False)]), Mock())
-    stopping.after_failure(0, 30, 30, lambda: False)
-    assert stopping.act(30) == 60
-    assert not pool.signal_shells.called  # It may still upload a log.
-    pool.workers[0].gone, pool.signal_shells.side_effect = True, [True, True, False]
-    assert [stopping.act(now) for now in (60, 90, 120)] == [90, 120, math.inf]
-    assert pool.signal_shells.call_args_list[:2] == [call(signal.SIGTERM), call(signal.SIGKILL)]
+def signals_to_a_shell(stopping: Stopping, pool: Mock) -> dict[float, int]:
+    """The worker exits after 10 s, and its shell survives SIGTERM."""
+    sent: dict[float, int] = {}
+    now = 10.0
+
+    def signal_shells(number: int) -> bool:
+        return signal.SIGKILL not in sent.values() and bool(sent.setdefault(now, number))
+
+    pool.signal_shells = signal_shells
+    stopping.act(0)
+    pool.workers[0].gone = True
+    while now < math.inf:
+        now = stopping.act(now)
+    return sent
+
+
+@pytest.mark.parametrize(("is_only_node", "at"), [(False, 40), (True, 600)])
+def test_a_shell_that_outlives_its_failed_worker_is_asked_to_end_and_then_killed(
+    is_only_node: bool, at: int
+) -> None:
+    pool = Mock(shutdown_s=30, workers=[Mock(gone=False)], is_retried=False)
+    (stopping := Stopping(pool, Mock())).after_failure(0, 30, 600, lambda: is_only_node)
+    assert signals_to_a_shell(stopping, pool) == {at: signal.SIGTERM, at + 30: signal.SIGKILL}
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_after_the_loop_a_shell_is_ended_only_if_it_keeps_retrying(is_retried: bool) -> None:
+    pool = Mock(workers=[Mock(gone=False)], is_retried=is_retried)
+    assert bool(signals_to_a_shell(Stopping(pool, Mock()), pool)) == is_retried
 
 
 @pytest.mark.parametrize("is_in_touch", [True, False])
