@@ -189,6 +189,8 @@ def connection_lost(tables: Tables, connection: ConnectionState, reason: str) ->
     if member.finished:
         if run.live is not None:  # It shows the network's fault as well as one that still works.
             _detect_network_fault(tables, run, session)
+        else:  # With one connection fewer, those that broke just before may be the most.
+            _detect_common_fault(tables)
         leases.arm(tables, session)
         return
     _presence_changed(tables, run, member)

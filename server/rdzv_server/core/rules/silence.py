@@ -94,7 +94,7 @@ def check(tables: Tables, *, before_expiry: bool = False) -> list[Session]:
     state.checked_at = tables.t
     if doubts:
         state.doubted_at = tables.t
-    state.disconnects.end_queues(lambda one: tables.sessions[one].heard_at)
+    state.disconnects.end_queues(lambda one: tables.sessions[one].is_queued)
     _note_exchanges(tables)
     heard_at = _last_heard_at(tables)
     usual_at = _last_heard_at(tables, USUAL_LEASE_S) if doubts else heard_at
@@ -146,8 +146,9 @@ def note_old_input(tables: Tables, session: Session, age_s: float) -> None:
     """A queue of requests keeps its session alive, but does not show that the network works."""
     old = OldInput(arrived_at=tables.t - age_s, heard_until=tables.t + JUST_NOW_S)
     session.old_input = None if age_s < JUST_NOW_S else old
+    session.queued_at = tables.t
     if session.role is Role.NODE:
-        tables.silence.disconnects.note_queue(session.id, tables.t)
+        tables.silence.disconnects.note_queue(session.id)
 
 
 def cut_off_s(tables: Tables) -> float:
@@ -204,9 +205,9 @@ def deserted(tables: Tables) -> bool:
 
 
 def _seems_disconnected(session: Session) -> bool:
-    """The end of a connection waits behind its requests, so old ones prove nothing."""
+    """The end of a connection waits behind its requests, and a dead proxy still delivers those."""
     is_cut = session.connection is not None and session.connection.is_cut
-    return session.suspect or is_cut or session.arrived_at < session.heard_at
+    return session.suspect or is_cut or session.is_queued
 
 
 def _unheard(tables: Tables, evidence: _Evidence) -> list[Session]:

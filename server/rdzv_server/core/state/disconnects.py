@@ -23,9 +23,6 @@ BURST_GAP_S_EACH, BURST_GAP_S_MAX = 0.001, 0.5
 BURST_MIN = 3
 """Two broken connections are still more likely two dead nodes."""
 
-QUEUED_S = 2.0
-"""A node that is heard this long after its last queue has got through all of it."""
-
 
 class Burst(Struct):
     """The sessions that lost their connections together, and have not come back."""
@@ -74,8 +71,8 @@ class ServerBurst(Burst):
 
     _absent: set[int] = field(default_factory=set)
     """The nodes that have lost their connection, in this burst or earlier."""
-    _queued: dict[int, float] = field(default_factory=dict)
-    """When each connected node last had a queue of requests."""
+    _queued: set[int] = field(default_factory=set)
+    """The connected nodes that have a queue of requests."""
 
     def add(self, session_id: int, now: float) -> None:
         """Count a broken connection. After a pause, it starts a new burst."""
@@ -91,23 +88,20 @@ class ServerBurst(Burst):
 
     def note_absent(self, session_id: int) -> None:
         self._absent.add(session_id)
-        self._queued.pop(session_id, None)
+        self._queued.discard(session_id)
 
-    def note_queue(self, session_id: int, now: float) -> None:
+    def note_queue(self, session_id: int) -> None:
         """The end of this connection would wait behind its requests, so it may be broken too."""
         if session_id not in self._absent:
-            self._queued[session_id] = now
+            self._queued.add(session_id)
 
-    def end_queues(self, heard_at: Callable[[int], float]) -> None:
-        """Time alone ends no queue, because a busy server may take long to return to it."""
-        self._queued = {
-            one: at for one, at in self._queued.items() if heard_at(one) < at + QUEUED_S
-        }
+    def end_queues(self, is_queued: Callable[[int], bool]) -> None:
+        self._queued = set(filter(is_queued, self._queued))
 
     def remove(self, session_id: int) -> None:
         super().remove(session_id)
         self._absent.discard(session_id)
-        self._queued.pop(session_id, None)
+        self._queued.discard(session_id)
 
     def is_network(self, nodes: int) -> bool:
         """True if the burst covers most of the nodes that were connected when it began."""

@@ -60,6 +60,10 @@ class ConnectionState(Struct):
         return self.grant.run or SCOPE_ACCOUNTS[self.grant.scope]
 
 
+QUEUED_S = 2.0
+"""A client that is heard this long after its last queue has got through all of it."""
+
+
 class OldInput(NamedTuple):
     """Requests that have waited in the server. What is heard until then had arrived earlier."""
 
@@ -87,6 +91,8 @@ class Session:
     sampled_at: float = -math.inf
     """An earlier value of `arrived_at`."""
     old_input: OldInput | None = None
+    queued_at: float = -math.inf
+    """When its requests last had to wait in the server."""
     peer_host: str = ""
     local_host: str = ""
     grant: Grant = EVERYTHING
@@ -153,6 +159,11 @@ class Session:
         if (old := self.old_input) is None or self.heard_at > old.heard_until:
             return self.heard_at
         return min(self.heard_at, old.arrived_at)
+
+    @property
+    def is_queued(self) -> bool:
+        """Time alone ends no queue, because a busy server may take long to return to it."""
+        return self.heard_at < self.queued_at + QUEUED_S
 
     def may_be_dead(self, now: float) -> bool:
         """A machine that loses power closes no connection. It only misses its heartbeats."""

@@ -10,7 +10,8 @@ from rdzv_server.core.rules import leases
 from rdzv_server.core.rules.sessions import RELAPSE_S
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import tables
-from rdzv_server.core.state.disconnects import BURST_S, QUEUED_S
+from rdzv_server.core.state.disconnects import BURST_S
+from rdzv_server.core.state.sessions import QUEUED_S
 from tests.lab import EPOCH, RUN, Lab, Node, beat_all, code, expect, policy, refused, some
 
 GRACE_S = 1.0
@@ -387,6 +388,20 @@ def test_b32_connections_whose_end_waits_behind_requests_do_not_hide_a_fault(
         node.lose()
     lab.advance(1.5 if queue == "waits long" else 3)  # The neighbour's lease is 5 s.
     assert (lab.run("x").live is not None) == (queue in ("waits", "waits long"))
+
+
+@pytest.mark.parametrize("closes_last", [False, True])
+def test_b32_the_connections_of_a_finished_job_do_not_hide_a_fault(
+    lab: Lab, closes_last: bool
+) -> None:
+    nodes = [node for run in "xy" for node in lab.world(*"ab", run=run)]
+    done = lab.world(*"stuvw", run="neighbour")
+    for node in done:
+        node.ask(msg.Finished(fence=node.assignment.fence))
+    for node in nodes + done if closes_last else done + nodes:
+        node.lose()
+    lab.advance(3)
+    assert all(lab.run(run).live is not None for run in "xy")
 
 
 @pytest.mark.parametrize("last_first", [False, True])

@@ -50,16 +50,18 @@ def test_l7_requests_that_waited_in_the_server_do_not_hide_an_outage(
     assert lab.reported("generation_ended")
 
 
-@pytest.mark.parametrize("still_sends", [False, True])
-def test_requests_that_waited_in_the_server_do_not_hide_that_its_proxy_has_died(
-    lab: Lab, still_sends: bool
+@pytest.mark.parametrize("age_s", [0.0, 2.0])
+def test_requests_that_wait_in_the_server_do_not_hide_that_its_proxy_has_died(
+    lab: Lab, age_s: float
 ) -> None:
-    tenant = lab.node("tenant", peer="10.0.2.1", rules=policy(1)).join()
+    tenant, tables = lab.node("tenant", peer="10.0.2.1", rules=policy(1)).join(), lab.core.tables
     lab.advance(2)
-    lab.core.note_old_input(tenant.wire.conn, 0.0 if still_sends else 2.0)
+    lab.core.note_old_input(tenant.wire.conn, age_s)
     tenant.beat()
-    tables = lab.core.tables
-    assert silence.deserted(tables) == silence.none_connected(tables) != still_sends
+    assert silence.deserted(tables)
+    assert silence.none_connected(tables)
+    beat_all(lab, [tenant], 4)
+    assert not silence.deserted(tables)
 
 
 def test_a_node_that_was_cut_for_not_reading_does_not_hide_that_the_proxy_has_died(
