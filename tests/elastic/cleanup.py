@@ -346,6 +346,14 @@ def behind_a_shell_that_stays(**_: object) -> None:
     report("restarted")
 
 
+def retries_forever(**_: object) -> None:
+    """Run an elastic script that fails after its loop, again and again."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    script = "from rdzv.torch import elastic\nfor world in elastic():\n with world: pass\nexit(3)"
+    while subprocess.run([sys.executable, "-c", script], check=False).returncode:
+        report("failed")
+
+
 def two_scripts(**_: object) -> None:
     """Run two elastic scripts in turn, as a shell script might."""
     script = "from rdzv.torch import elastic\nfor world in elastic():\n with world: pass"

@@ -116,6 +116,13 @@ def test_a_shell_that_outlives_its_failed_script_does_not_keep_the_node_from_res
 
 
 @slow
+def test_a_shell_that_retries_a_refused_script_is_ended(cluster: Cluster) -> None:
+    node = Job(cluster, "1").add("cleanup:retries_forever")
+    assert node.wait(4 * TIMEOUT_S) == 1
+    assert len(node.events("failed")) in (3, 4)
+
+
+@slow
 def test_the_exit_of_another_worker_does_not_cut_the_cleanup_short(cluster: Cluster) -> None:
     node = Job(cluster, "1").add("cleanup:raises_and_saves")
     node.error()

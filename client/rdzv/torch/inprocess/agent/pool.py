@@ -311,7 +311,7 @@ class Pool:
             return
         place, taken = update.attachment, {worker.place.first_rank for worker in self.workers}
         if place is None or place.first_rank in taken or self.complete:
-            self._refused += 1
+            self._refused += place is not None  # A refused worker also reports its failure.
             channel.send(Order(Do.REFUSE, self.world))  # A closed socket would mean a dead agent.
             return
         self.workers.append(LocalWorker(channel, pid, place))
