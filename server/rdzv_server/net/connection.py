@@ -304,6 +304,7 @@ class Connection(FrameStream):
     def made_progress(self) -> None:
         """A peer that reads its answers is alive, even while its own input is paused."""
         if self.greeted:
+            self.note_old_input()  # The kernel takes output even while the network is down.
             self._host.handle(events.PeerActive(self.conn))
 
     def cut(self, event: str, text: str) -> None:
@@ -539,9 +540,7 @@ class Connection(FrameStream):
         if tables.read_only:
             return read_only.refusal(tables.read_only)
         if not self._host.backlogs.takes_sessions(run) and self._may_enter(run):
-            text = f"run {run!r} writes faster than the server may store it, so new clients wait"
-            action = "Keep large data elsewhere, and reuse clients."
-            return replace(read_only.refusal(text), message=text, action=action)
+            return read_only.writes_too_fast(run)
         return None
 
     def _for_other_shard(self, hello: Hello) -> bool:

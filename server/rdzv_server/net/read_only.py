@@ -117,3 +117,10 @@ def take_answers(
                 kept.append(effect)
     effects[:] = kept
     return answers
+
+
+def writes_too_fast(run: str) -> Error:
+    """Return the refusal for a new session whose record would wait behind its run's writes."""
+    text = f"run {run!r} writes faster than the server may store it, so new clients wait"
+    action = "Keep large data elsewhere, and reuse clients."
+    return replace(refusal(text), message=text, action=action)

@@ -297,6 +297,16 @@ async def test_l7_a_request_that_has_waited_is_as_old_as_its_peers_last_progress
     await until(lambda: session.arrived_at < session.heard_at - 20)
 
 
+async def test_l7_output_that_only_the_kernel_has_taken_does_not_show_that_the_network_works(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await rig.node("a", 60)
+    (end,), (session,) = rig.server._connections.values(), rig.server.tables.sessions.values()
+    monkeypatch.setattr(stream.Stream, "sample_silence_s", lambda _: 30.0)
+    end.made_progress()
+    assert session.arrived_at < session.heard_at - 20
+
+
 async def test_b32_a_queue_is_known_before_the_server_first_returns_to_it(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
