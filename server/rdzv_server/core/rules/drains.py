@@ -343,8 +343,8 @@ def _check_spares(run: Run, spares: list[Member]) -> None:
     if broken := [m for m in cold if m.join and m.join.launch and m.join.launch.missing]:
         raise Refused(
             ErrorCode.DRAIN_REFUSED,
-            f"run {run.id!r} would fail, because {words.names(sorted(map(label, broken)))} "
-            "could not find or start its script",
+            f"run {run.id!r} would rely on a broken spare: "
+            f"{words.names(sorted(map(label, broken)))} could not find or start its script",
             "That spare's log says why. Stop it, or use `--force` if you have mended the script.",
         )
     if cold and run.elastic:

@@ -67,7 +67,10 @@ _ADVICE: dict[Cause, str] = {
     "access": "the server's user must own the files and be able to write to their directory",
 }
 
-_READ_ONLY = "mount it for writing; after a disk error the kernel remounts it, and its log says so"
+_READ_ONLY = (
+    "mount it for writing, also in the server's unit or container. "
+    "If it was writable before, check the kernel log for disk errors"
+)
 
 
 def translate(error: sqlite3.Error | OSError, path: str, doing: str) -> StorageError:
