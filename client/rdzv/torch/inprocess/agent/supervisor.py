@@ -184,7 +184,8 @@ class Supervisor:
     def close(self, *, outlast: bool = False) -> None:
         if outlast:
             self._pool.outlast()
-        self._node.has_stepped |= self._pool.has_stepped
+        if self.had_workers:
+            self._node.has_stepped = self._node.has_stepped or self._pool.has_stepped
         self._closed = True
         self._pool.wake()
         self._thread.start()  # It closes the pool.
