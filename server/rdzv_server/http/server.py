@@ -15,6 +15,7 @@ from typing import Any
 
 from aiohttp import web
 from aiohttp.http import RawRequestMessage
+from aiohttp.web_protocol import ERROR
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from rdzv_server.http.metrics import Metrics
@@ -113,7 +114,9 @@ class HttpServer(web.Server):
 
     def _make_request(self, message: RawRequestMessage, *args: Any, **kw: Any) -> web.BaseRequest:
         """Ignore the host in a URL, because aiohttp decodes it outside its error handling."""
-        if message.url.absolute:
+        if getattr(message, "url", None) is None:  # Its parser accepts a CONNECT without a target.
+            message = ERROR
+        elif message.url.absolute:
             message = message._replace(url=message.url.relative())
         return super()._make_request(message, *args, **kw)
 
@@ -179,8 +182,6 @@ class _QuietHandler(web.RequestHandler):
             # A parser's error and its frames form a cycle with all of `data`, which would stay.
             if error := getattr(message, "exc", None):
                 error.__traceback__ = error.__context__ = error.__cause__ = None
-            elif getattr(message, "url", None) is None:  # It accepts a CONNECT without a target.
-                self.force_close()
         if len(head) == self._head_bytes_max and self.transport is not None:
             self.transport.pause_reading()
             if not self._request_count:  # The parser waits for bytes that it will never get.

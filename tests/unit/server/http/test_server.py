@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import os
 import socket
 from collections.abc import AsyncIterator
@@ -88,6 +89,8 @@ async def test_a_url_that_breaks_the_parser_is_not_an_internal_error(
     await reader.read()
     writer.close()
     await writer.wait_closed()
+    await until(lambda: not running.server.connections)
+    gc.collect()  # A task's exception is logged only then.
     assert not caplog.records
 
 
