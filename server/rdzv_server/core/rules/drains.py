@@ -196,8 +196,18 @@ def _growth(
     for members, when in ((ready, "now"), (back, "when the new workers are ready")):
         size = _next_size(tables, run, policy, {*_counted(run), *members})
         if size > len(live.participants) and not live.finished:
-            return f"; the run forms again {when}, with {words.nodes(size)}"
+            return f"; the run forms again {when}, with {words.nodes(size)}{_cost(live, members)}"
     return ""
+
+
+def _cost(live: Generation, back: list[Member]) -> str:
+    cold = sorted(label(m) for m in back if m.join is not None and m.join.workers == "stopped")
+    if not (cold and live.elastic):
+        return ""
+    return (
+        "; all workers restart from the last checkpoint, because the command of "
+        f"{words.names(cold)} is not known to be elastic"
+    )
 
 
 def _next_size(tables: Tables, run: Run, policy: msg.Policy, members: Collection[Member]) -> int:

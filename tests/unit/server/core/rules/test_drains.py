@@ -371,6 +371,15 @@ def test_an_undrain_says_when_the_world_grows(lab: Lab, workers: str, when: str)
     assert effect(undrain(lab, "b")).endswith(f"; the run forms again {when}, with 2 nodes")
 
 
+def test_an_undrain_says_if_it_restarts_an_elastic_job(lab: Lab) -> None:
+    a = lab.node("a", rules=policy(1, 2)).join(workers="ready")
+    lab.advance(3)
+    a.ask(msg.WorkersUp(fence=a.assignment.fence, elastic=True))
+    drain(lab, "b", force=True)
+    lab.node("b", rules=policy(1, 2)).join(workers="stopped")
+    assert "all workers restart" in effect(undrain(lab, "b", dry_run=True))
+
+
 @pytest.mark.parametrize("first_is_broken", [True, False])
 def test_a_drain_does_not_rely_on_a_spare_without_its_script(
     lab: Lab, first_is_broken: bool
