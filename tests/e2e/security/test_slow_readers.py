@@ -109,8 +109,9 @@ def test_a_member_that_does_not_read_a_gather_blocks_no_other(cluster: Cluster) 
         others = nodes[1:]  # The first node never reads.
         began, rounds = time.monotonic(), 0
         for number in range(6):
+            # If the slow reader is cut first, the barrier must time out before the sockets do.
             ask = Barrier(
-                fence=fence, name=f"b{number}", payload=bytes(256 << 10), timeout_ms=20_000
+                fence=fence, name=f"b{number}", payload=bytes(256 << 10), timeout_ms=12_000
             )
             ids = [node.post(ask) for node in nodes]
             for node, request_id in zip(others, ids[1:], strict=True):
