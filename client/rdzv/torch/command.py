@@ -168,12 +168,16 @@ def of_this_process() -> Command:
     return Command(os.path.abspath(script), sys.argv[1:])
 
 
-def text_of(script: str) -> bytes:
-    """Return the contents of a script, or nothing if it is no readable file."""
+def text_of(script: str, *, is_guess: bool = False) -> bytes:
+    """Return the contents of a script, or nothing if it is no readable file.
+
+    A guess may be another user's file, whose owner can stall each `open` with a lease.
+    """
+    flags = os.O_RDONLY | (os.O_NONBLOCK if is_guess else 0)
     with contextlib.suppress(OSError):
         if os.path.isfile(script):  # Reading a pipe would empty it.
-            with open(script, "rb") as file:
-                return file.read(SCRIPT_BYTES_MAX)
+            with open(script, "rb", opener=lambda path, _: os.open(path, flags)) as file:
+                return file.read(SCRIPT_BYTES_MAX) or b""
     return b""
 
 
@@ -199,7 +203,7 @@ def wraps_elastic(command: Command, text: bytes) -> bool:
     def is_elastic(path: str, module: str) -> bool:
         files = _places_of(path or f"{module.replace('.', os.sep)}.py", command.script, folders)
         files += [_module_file(module)] if module else []
-        texts = [text for text in map(text_of, files) if text]
+        texts = [text for file in files if (text := text_of(file, is_guess=True))]
         return bool(texts) and all(map(calls_elastic, texts))
 
     return bool(named) and all(is_elastic(path, module) for path, module in named)

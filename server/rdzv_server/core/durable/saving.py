@@ -311,6 +311,8 @@ def _session(session: Session) -> records.StoredSession:
             member.listed_as,
             member.has_state,
             member.was_undrained,
+            member.on_trial,
+            member.came_late,
         ),
     )
 

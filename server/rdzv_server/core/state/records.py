@@ -73,6 +73,8 @@ class StoredMember(_Stored, frozen=True):
     listed_as: str = ""
     has_state: bool = False
     was_undrained: bool = False
+    on_trial: bool = False
+    came_late: bool = False
 
 
 class StoredRun(_Stored, frozen=True):

@@ -1,7 +1,9 @@
 """The run id of a node, and the description of its launch."""
 
+import fcntl
 import getpass
 import os
+import signal
 import sys
 import zipfile
 from pathlib import Path
@@ -225,6 +227,15 @@ def test_a_wrapper_is_elastic_if_each_script_that_it_names_is(
         Path(file).write_text("for world in elastic(model): pass")
     assert of("job", command=of_entrypoint("bash", words.split()))[1].wraps_elastic == wraps
     assert not of("job", command=of_entrypoint(sys.executable, ["plain.py"]))[1].wraps_elastic
+
+
+def test_a_lease_on_a_file_that_a_wrapper_may_mean_is_not_waited_for(tmp_path: Path) -> None:
+    (wrapper := tmp_path / "run.sh").write_text(f"cd {tmp_path}/$work; python $src/train.py")
+    (planted := tmp_path / "train.py").write_text("for world in elastic(model): pass")
+    with planted.open() as held:
+        fcntl.fcntl(held, fcntl.F_SETSIG, signal.SIGURG)  # SIGIO would end this process.
+        fcntl.fcntl(held, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        assert not of("job", command=of_entrypoint("bash", [str(wrapper)]))[1].wraps_elastic
 
 
 @pytest.mark.parametrize(

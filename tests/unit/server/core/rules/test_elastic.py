@@ -779,6 +779,26 @@ def test_only_a_replacement_that_fails_before_its_first_step_leaves_the_job_wait
     assert (other.code is None) == goes_on
 
 
+@pytest.mark.parametrize(
+    ("had_state", "no_step"), [(False, False), (True, True), (True, False)]
+)
+def test_a_restarted_server_still_knows_which_replacement_may_fail_alone(
+    lab: Lab, had_state: bool, no_step: bool
+) -> None:
+    a, b = training(lab, policy(2), "a", "b")
+    b.leave("drained")
+    join(c := lab.node("c", rules=policy(2)), a)
+    if had_state:
+        c.ask(msg.WorkersUp(fence=c.live_fence(), elastic=True))
+    lab.restart()
+    a.resume()
+    c.resume()
+    join(c, workers="starting")
+    join(a)
+    c.leave("failed", no_step=no_step)
+    assert (a.code is None) == (no_step or not had_state)
+
+
 def test_a_replacement_counts_like_any_node_once_all_workers_have_restarted(lab: Lab) -> None:
     rules = policy(2)
     a, b = training(lab, rules, "a", "b")
