@@ -779,9 +779,7 @@ def test_only_a_replacement_that_fails_before_its_first_step_leaves_the_job_wait
     assert (other.code is None) == goes_on
 
 
-@pytest.mark.parametrize(
-    ("had_state", "no_step"), [(False, False), (True, True), (True, False)]
-)
+@pytest.mark.parametrize(("had_state", "no_step"), [(False, False), (True, True), (True, False)])
 def test_a_restarted_server_still_knows_which_replacement_may_fail_alone(
     lab: Lab, had_state: bool, no_step: bool
 ) -> None:
