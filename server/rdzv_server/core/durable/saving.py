@@ -169,25 +169,16 @@ def image(tables: Tables) -> dict[bytes, bytes]:
 
 def record_of(tables: Tables, key: Key) -> bytes | None:
     """Build one record, or return None if its subject does not exist."""
-    match key:
-        case ("meta",):
-            return pack(
-                records.StoredMeta(
-                    tables.identity.epoch,
-                    tables.sessions_reserved,
-                    tables.generation_floor,
-                    tables.later_epoch,
-                )
-            )
+    match key:  # The most frequent records come first.
         case ("session", int(number)):
             session = tables.sessions.get(number)
             return None if session is None else pack(_session(session))
-        case ("acknowledged", int(number)):
-            session = tables.sessions.get(number)
-            return pack(session.acknowledged) if session and session.acknowledged else None
         case ("reply", int(number), int(request_id)):
             session = tables.sessions.get(number)
             return None if session is None else _reply(session, request_id)
+        case ("acknowledged", int(number)):
+            session = tables.sessions.get(number)
+            return pack(session.acknowledged) if session and session.acknowledged else None
         case ("fenced", int(number)):
             return pack(tables.fenced[number]) if number in tables.fenced else None
         case ("lost", str(run_id), str(node_id)):
@@ -207,6 +198,15 @@ def record_of(tables: Tables, key: Key) -> bytes | None:
         case (_, str(run_id), *rest):
             run = tables.runs.get(run_id)
             return None if run is None else _of_run(run, str(key[0]), rest)
+        case ("meta",):
+            return pack(
+                records.StoredMeta(
+                    tables.identity.epoch,
+                    tables.sessions_reserved,
+                    tables.generation_floor,
+                    tables.later_epoch,
+                )
+            )
         case _:
             raise AssertionError(f"no such record: {key}")
 
