@@ -144,6 +144,9 @@ def _peek(sock: socket.socket) -> bytes | None:
         return b""
 
 
+_CLOSED = "closed before its first message"
+
+
 class Peek:
     """Waits for a socket's first message without reading it.
 
@@ -174,7 +177,7 @@ class Peek:
         if (data := _peek(self._sock)) is None:
             return
         if len(data) <= self._seen:  # only the end of the stream wakes us without a new byte
-            self._end("closed before its first message")
+            self._end(_CLOSED)
         elif len(data) == PEEK_BYTES or self._complete(data):
             self._wake_at(1)
             self._end(None)
@@ -444,6 +447,7 @@ class Acceptor:
         if failure is None:
             self._attach(peer, self._parked.pop(peer)[0], address)
         else:
+            self._admission.evicted += failure != _CLOSED  # Without the flood, it had more time.
             self._abort(peer)
 
     def _abort(self, peer: Abortable) -> None:

@@ -195,19 +195,25 @@ def none_connected(tables: Tables) -> bool:
 
 
 def deserted(tables: Tables) -> bool:
-    """Return True if nodes have reached this server, and all have lost their connections."""
-    came = False
+    """Return True if nodes have reached this server, and all seem to have lost their connections.
+
+    At least one certainly has. Nodes that are all just busy need no other server.
+    """
+    left = False
     for one in _witnesses(tables):
         if not _seems_disconnected(one):
             return False
-        came |= one.seen_since_start
-    return came
+        left |= one.seen_since_start and _is_disconnected(one)
+    return left
+
+
+def _is_disconnected(session: Session) -> bool:
+    return session.suspect or (session.connection is not None and session.connection.is_cut)
 
 
 def _seems_disconnected(session: Session) -> bool:
     """The end of a connection waits behind its requests, and a dead proxy still delivers those."""
-    is_cut = session.connection is not None and session.connection.is_cut
-    return session.suspect or is_cut or session.is_queued
+    return _is_disconnected(session) or session.is_queued
 
 
 def _unheard(tables: Tables, evidence: _Evidence) -> list[Session]:

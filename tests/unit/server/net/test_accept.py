@@ -276,6 +276,17 @@ async def test_during_a_flood_a_late_hello_is_served_and_silent_ones_leave_nothi
     port.acceptor.stop()
     assert await silent.rest() == b""
     assert port.admission.connections == 1
+    assert port.admission.evicted == 1
+
+
+async def test_a_silent_connection_that_a_flood_cuts_short_counts_as_evicted(
+    listen: Listen, flooded: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A leader that tries its own address would otherwise take the hang-up for a dead proxy."""
+    monkeypatch.setattr(accept, "EVICT_AFTER_S", 0.01)
+    port = listen(Admission(100, 3))
+    assert await (await port.connect()).rest() == b""
+    assert port.admission.evicted == 1
 
 
 # --- no descriptor left -----------------------------------------------------------------------

@@ -55,9 +55,13 @@ def test_requests_that_wait_in_the_server_do_not_hide_that_its_proxy_has_died(
     lab: Lab, age_s: float
 ) -> None:
     tenant, tables = lab.node("tenant", peer="10.0.2.1", rules=policy(1)).join(), lab.core.tables
+    other = lab.node("other", peer="10.0.2.2", run="other", rules=policy(1)).join()
     lab.advance(2)
-    lab.core.note_old_input(tenant.wire.conn, age_s)
-    tenant.beat()
+    for node in (tenant, other):
+        lab.core.note_old_input(node.wire.conn, age_s)
+        node.beat()
+    assert not silence.deserted(tables), "they may just be busy"
+    other.lose()
     assert silence.deserted(tables)
     assert silence.none_connected(tables)
     beat_all(lab, [tenant], 4)
