@@ -606,8 +606,8 @@ class Leave(Request, frozen=True, kw_only=True):
     """`failed` may stop the others (see `Policy.below_min`). After `drained` they continue."""
     detail: Text = ""
     exit_code: int | None = None
-    no_step: bool = False
-    """Its workers never began a step. If it joined a running elastic job, it fails alone."""
+    unproven: bool = False
+    """Its workers never got past their first steps. In a running elastic job, it fails alone."""
 
 
 class CloseRun(Request, frozen=True, kw_only=True):

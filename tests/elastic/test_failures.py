@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from rdzv.torch.inprocess.patience import PROGRESS_STEPS
 from tests.elastic.job import RUN, Job, command
 from tests.kit.cluster import Cluster
 from tests.kit.processes import kill, succeed
@@ -74,10 +75,11 @@ def test_a_replacement_without_its_data_does_not_end_a_job_of_a_fixed_size(
     gone.error()
     wrong = job.add("transfers:large", environment={"DATA": "mistyped"})
     assert wrong.wait() == 1
-    assert wrong.events("world")
+    assert wrong.events("step")
     right = job.add("transfers:large")
     job.trains([healthy, right])
     assert healthy.starts == 1
+    until(lambda: len(right.events("step")) > PROGRESS_STEPS, TIMEOUT_S, "it has proved itself")
     kill(right.worker_pids()[0])  # Once it has trained, its failure is the job's.
     assert "cannot continue" in healthy.error()
 

@@ -1,6 +1,7 @@
 """A script whose weights are far larger than the buffers of a connection."""
 
 import contextlib
+import itertools
 import os
 import signal
 import socket
@@ -53,9 +54,9 @@ def large(**_: object) -> None:
         with world:
             report("world", source=world.restored_from)
             ddp = DistributedDataParallel(model)
-            if path := os.environ.get("DATA"):
-                os.stat(path)
-            while True:
+            for number in itertools.count():
+                if number == 3 and (path := os.environ.get("DATA")):
+                    os.stat(path)
                 optimizer.zero_grad()
                 ddp(torch.ones(2)).sum().backward()
                 optimizer.step()

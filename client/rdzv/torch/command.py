@@ -23,6 +23,8 @@ _NAMES_FOLDER = re.compile(r"""\b(?:cd\s+|PYTHONPATH=)["']?([\w./-]+)""")
 FOLDERS_MAX = 8
 """A wrapper names a few folders. Each costs some lookups on a shared file system."""
 
+_PYTHON = re.compile(r"python(\d[\d.]*[a-z]*)?")
+
 _SHELLS = ("sh", "bash", "dash", "zsh")
 
 _SHELL_LINE = re.compile(rf"#!.*\b(?:{'|'.join(_SHELLS)})\b".encode())
@@ -62,7 +64,7 @@ def of_entrypoint(entrypoint: Callable[..., object] | str, args: Sequence[object
 
 def _of_program(program: str, words: list[str]) -> Command:
     name, pythons = os.path.basename(program), (sys.executable, os.environ.get("PYTHON_EXEC"))
-    if program in pythons or name.startswith("python"):
+    if program in pythons or _PYTHON.fullmatch(name):
         return _of_python(program, words) or _of_executable(program, words)
     if name in _SHELLS:
         return _of_shell(words) or _of_executable(program, words)

@@ -83,8 +83,8 @@ class Node:
         self.server_store = client.options.worker_store == "server"
         self.network = NetworkRecord()
         self.ended = False
-        self.has_stepped: bool | None = None
-        """Whether an elastic worker of this node has ever begun a step. None if it had none."""
+        self.is_proven: bool | None = None
+        """Whether its elastic workers have ever got past their first steps. None if it had none."""
         self._port: ReservedPort | None = None
         self._next_port: ReservedPort | None = None
         self._probe: Probe | None = None
@@ -180,7 +180,7 @@ class Node:
         if self.engine.welcome is None:
             return
         timeout_s = self._leave_timeout_s(kind, timeout_s)
-        request = replace(leave(kind, detail, exit_code), no_step=self.has_stepped is False)
+        request = replace(leave(kind, detail, exit_code), unproven=self.is_proven is False)
         try:
             self.client._leave(request, timeout_s)
         except RdzvError as error:

@@ -67,6 +67,8 @@ class Did(enum.Enum):
     """It has begun a step, or its world has returned to the checkpoint."""
     OWN_STEP = "own_step"
     """A script without state has begun a step. It repeats all work since its checkpoint."""
+    PROVE = "prove"
+    """It has begun `PROGRESS_STEPS` steps in one world, so its arguments and its data work."""
     STEP = "step"
     """It has begun a step since REPORT_STEP."""
     SAVE = "save"

@@ -161,8 +161,11 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
     fills = size and policy.node_unit > 1 and any(m.has_state for m in _usable(policy, counted))
     if run.elastic and not ask.force and (seated or fills):
         _check_state_is_kept(run, _usable(policy, staying - away) if size else staying - away)
-    if ranked and not ask.force:
-        _check_spares(run, _spares_in_next_world(tables, run, policy, staying - away))
+    if live is not None and not ask.force:
+        # Without a spare, an earlier drain may come to rely on the next one.
+        due = [] if ranked else _spares_in_next_world(tables, run, policy, counted)
+        spares = _spares_in_next_world(tables, run, policy, staying - away)
+        _check_spares(run, [one for one in spares if one not in due])
     if not size:
         when = "at its next change " if live is not None and not (ranked and ask.now) else ""
         return f"{when}the run waits up to {timeout} for more nodes, and fails without them"

@@ -129,7 +129,7 @@ def leave(tables: Tables, session: Session, ask: msg.Leave) -> msg.Done:
         "node_left", run=run.id, node=member.node_id, fence=run.fence, kind=ask.kind, reason=text
     )
     ended = msg.Ended(kind=ask.kind, reason=text, node_id=member.node_id, exit_code=ask.exit_code)
-    member.on_trial |= member.came_late and ask.no_step  # Its data may be missing, for example.
+    member.on_trial |= member.came_late and ask.unproven  # Its data or a flag may be wrong.
     generations.depart(tables, run, member, ended)
     return msg.Done()
 

@@ -254,6 +254,8 @@ def test_a_lease_on_a_file_that_a_wrapper_may_mean_is_not_waited_for(tmp_path: P
         ("bash +x run.sh", False),
         ("bash", False),
         ("env rnu.sh", False),
+        ("python3.13t trian.py", True),
+        ("./python_env.sh base", False),
     ],
 )
 def test_a_shell_script_that_cannot_start_is_missing(
@@ -264,6 +266,7 @@ def test_a_shell_script_that_cannot_start_is_missing(
     Path("bin").mkdir()
     for file in ("run.sh", "bin/in_path.sh"):
         Path(file).touch()
+    Path("python_env.sh").touch(0o755)
     program, *arguments = words.split()
     assert of("job", command=of_entrypoint(program, arguments))[1].missing == is_missing
 

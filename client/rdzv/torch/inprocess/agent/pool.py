@@ -34,7 +34,7 @@ from rdzv.torch.workers import signal_group, started_with
 
 LASTING = {
     Did.LEAVE, Did.SIGTERM, Did.SET_HANDLER, Did.FAIL, Did.EXIT, Did.DETACH, Did.GIVE_UP,
-    Did.PROGRESS, Did.OWN_STEP,
+    Did.PROGRESS, Did.OWN_STEP, Did.PROVE,
 }  # fmt: skip
 """These updates are about the process, so they count in any world."""
 
@@ -137,6 +137,11 @@ class Pool:
     @property
     def has_stepped(self) -> bool:
         return bool(self.first(Did.PROGRESS, Did.OWN_STEP))
+
+    @property
+    def is_proven(self) -> bool:
+        """True if a failure is no longer likely to come from the way this node was started."""
+        return bool(self.first(Did.PROVE) or (self.has_stepped and self.first(Did.COMPLETE)))
 
     def first(self, *kinds: Did) -> tuple[LocalWorker, Update] | None:
         """Return a worker that has sent one of these updates."""

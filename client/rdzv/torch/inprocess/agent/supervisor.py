@@ -185,7 +185,7 @@ class Supervisor:
         if outlast:
             self._pool.outlast()
         if self.had_workers:
-            self._node.has_stepped = self._node.has_stepped or self._pool.has_stepped
+            self._node.is_proven = self._node.is_proven or self._pool.is_proven
         self._closed = True
         self._pool.wake()
         self._thread.start()  # It closes the pool.

@@ -40,7 +40,7 @@ from rdzv.torch.inprocess.channel import (
 from rdzv.torch.inprocess.checks.laps import Laps
 from rdzv.torch.inprocess.patches.checkpoints import is_checkpoint_under_way, writes_shard
 from rdzv.torch.inprocess.patches.loaders import overlook_loaders
-from rdzv.torch.inprocess.patience import SECOND_SIGNAL_S
+from rdzv.torch.inprocess.patience import PROGRESS_STEPS, SECOND_SIGNAL_S
 from rdzv.torch.inprocess.signals import sigterm
 from rdzv.torch.inprocess.signals.muting import Handlers, is_handled_in_c
 from rdzv.torch.inprocess.signals.sigterm import TERMINATED
@@ -273,6 +273,8 @@ class Link:
     def _report_at_step(self) -> None:
         """Send what the agent has to know, and what only a step can show."""
         self._report_handler()
+        if self.stay.all_steps + 1 == PROGRESS_STEPS:
+            self.tell(Did.PROVE)
         if self.stay.reports_step:
             self.stay.reports_step = False
             self.tell(Did.STEP)

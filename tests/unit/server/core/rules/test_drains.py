@@ -394,6 +394,16 @@ def test_a_drain_does_not_rely_on_a_spare_without_its_script(
     assert "2 nodes" in effect(drain(lab, "a", force=first_is_broken))
 
 
+def test_the_drain_of_a_spare_does_not_leave_an_earlier_drain_with_a_broken_one(lab: Lab) -> None:
+    fine = msg.Launch(user="ada", script="/a/train.py", arguments=b"")
+    for name in "abstu":
+        lab.node(name).join(launch=replace(fine, missing=name == "t"))
+    effect(drain(lab, "a"))
+    assert "t could not find or start its script" in refused(drain(lab, "s")).message
+    effect(drain(lab, "s", force=True))
+    assert effect(drain(lab, "u")) == "no workers are interrupted"
+
+
 def test_a_cold_spare_that_fits_into_no_segment_does_not_block_a_drain(lab: Lab) -> None:
     rules = policy(2, node_unit=2)
     a, _ = (lab.node(name, rules=rules, domain="rack1").join(workers="ready") for name in "ab")

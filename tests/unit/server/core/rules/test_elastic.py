@@ -763,10 +763,10 @@ def test_a_replacement_that_fails_before_it_has_the_state_does_not_stop_the_job(
 
 
 @pytest.mark.parametrize(
-    ("who", "no_step", "goes_on"), [("c", True, True), ("c", False, False), ("a", True, False)]
+    ("who", "unproven", "goes_on"), [("c", True, True), ("c", False, False), ("a", True, False)]
 )
-def test_only_a_replacement_that_fails_before_its_first_step_leaves_the_job_waiting(
-    lab: Lab, who: str, no_step: bool, goes_on: bool
+def test_only_a_replacement_that_fails_in_its_first_steps_leaves_the_job_waiting(
+    lab: Lab, who: str, unproven: bool, goes_on: bool
 ) -> None:
     a, b = training(lab, policy(2), "a", "b")
     b.leave("drained")
@@ -775,13 +775,13 @@ def test_only_a_replacement_that_fails_before_its_first_step_leaves_the_job_wait
     failing, other = (c, a) if who == "c" else (a, c)
     join(failing, workers="starting")
     join(other)
-    failing.leave("failed", no_step=no_step)
+    failing.leave("failed", unproven=unproven)
     assert (other.code is None) == goes_on
 
 
-@pytest.mark.parametrize(("had_state", "no_step"), [(False, False), (True, True), (True, False)])
+@pytest.mark.parametrize(("had_state", "unproven"), [(False, False), (True, True), (True, False)])
 def test_a_restarted_server_still_knows_which_replacement_may_fail_alone(
-    lab: Lab, had_state: bool, no_step: bool
+    lab: Lab, had_state: bool, unproven: bool
 ) -> None:
     a, b = training(lab, policy(2), "a", "b")
     b.leave("drained")
@@ -793,8 +793,8 @@ def test_a_restarted_server_still_knows_which_replacement_may_fail_alone(
     c.resume()
     join(c, workers="starting")
     join(a)
-    c.leave("failed", no_step=no_step)
-    assert (a.code is None) == (no_step or not had_state)
+    c.leave("failed", unproven=unproven)
+    assert (a.code is None) == (unproven or not had_state)
 
 
 def test_a_replacement_counts_like_any_node_once_all_workers_have_restarted(lab: Lab) -> None:
