@@ -21,11 +21,9 @@ from rdzv_server.net.abortable import Abortable
 from rdzv_server.net.admission import EVICT_AFTER_S, Admission, Stage
 from rdzv_server.net.listen import host_of, shown
 from rdzv_server.net.pacing import Pace
+from rdzv_server.net.peek import CLOSED, Peek, peek
 from rdzv_server.net.tls_transport import TlsTransport, Verifiers
 from rdzv_server.tls import TLS_HEADER_BYTES
-
-PEEK_BYTES = 8192
-"""This many bytes count as a complete first message. Every socket buffer can hold them."""
 
 ACCEPTS_PER_TURN = 16
 """This is about 2 ms of work. Then established connections get a turn.
@@ -134,64 +132,25 @@ def _given_up(sock: socket.socket) -> bool:
     return False
 
 
-def _peek(sock: socket.socket) -> bytes | None:
-    """Peek at a socket's input. Returns None if there is none yet, and b"" if it is closed."""
-    try:
-        return sock.recv(PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-    except BlockingIOError:
-        return None
-    except OSError:
-        return b""
+class SharedTurns:
+    """Lets many ports accept in order, and together about as much as one in a turn of the loop."""
 
+    def __init__(self) -> None:
+        self._waiting: dict[Callable[[], int], None] = {}
+        self._used = 0
 
-_CLOSED = "closed before its first message"
+    def ask(self, serve: Callable[[], int]) -> None:
+        """`serve` returns how many it has accepted. A port that has to wait is still readable."""
+        self._waiting[serve] = None
+        if not self._used:
+            asyncio.get_running_loop().call_soon(self._next_turn)
+        while self._waiting and self._used < ACCEPTS_PER_TURN:
+            first = next(iter(self._waiting))
+            del self._waiting[first]
+            self._used += max(1, first())
 
-
-class Peek:
-    """Waits for a socket's first message without reading it.
-
-    A TLS handshake is costly to set up, while a waiting socket costs only its descriptor. `done` is
-    called once, with None when the input is `complete`, or with the reason for giving up. The
-    caller owns the socket and must call `cancel` before closing it.
-    """
-
-    def __init__(
-        self,
-        sock: socket.socket,
-        complete: Callable[[bytes], bool],
-        timeout_s: float,
-        done: Callable[[str | None], None],
-    ) -> None:
-        self._sock, self._complete, self._done = sock, complete, done
-        self._seen = 0
-        self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(sock.fileno(), self._readable)
-        late = f"its first message took longer than {timeout_s:g} seconds"
-        self._timer = self._loop.call_later(timeout_s, self._end, late)
-
-    def cancel(self) -> None:
-        self._timer.cancel()
-        self._loop.remove_reader(self._sock.fileno())
-
-    def _readable(self) -> None:
-        if (data := _peek(self._sock)) is None:
-            return
-        if len(data) <= self._seen:  # only the end of the stream wakes us without a new byte
-            self._end(_CLOSED)
-        elif len(data) == PEEK_BYTES or self._complete(data):
-            self._wake_at(1)
-            self._end(None)
-        else:
-            self._seen = len(data)
-            self._wake_at(self._seen + 1)  # or the unread bytes would keep waking the loop
-
-    def _wake_at(self, count: int) -> None:
-        with contextlib.suppress(OSError):  # the next read will find it closed
-            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
-
-    def _end(self, failure: str | None) -> None:
-        self.cancel()
-        self._done(failure)
+    def _next_turn(self) -> None:
+        self._used = 0
 
 
 class Acceptor:
@@ -204,6 +163,7 @@ class Acceptor:
         pace: gives TLS its time. By default, TLS is the only work that is paced.
         behind: is called when connections begin to wait in the listen backlog, and when that ends.
         busy: is sent to plain connections that are turned away.
+        turns: is shared with other ports, so that a flood of them all cannot crowd out this loop.
     """
 
     def __init__(
@@ -218,6 +178,7 @@ class Acceptor:
         behind: Callable[[bool], None] = lambda behind: None,
         busy: bytes = b"",
         handshake_s: float = HANDSHAKE_S,
+        turns: SharedTurns | None = None,
     ) -> None:
         self._sockets = deque(sockets)
         self._protocol = protocol
@@ -233,7 +194,8 @@ class Acceptor:
         self._loop = loop = asyncio.get_running_loop()
         self._pace = pace or Pace(loop.call_soon, loop.call_later, lambda now: None, lambda: None)
         self._watching = False
-        self._had_turn = False
+        self._had_turn, self._accepted = False, 0
+        self._on_readable = self._readable if turns is None else partial(turns.ask, self._take_turn)
         self._turned_away_until = -math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._waiting_for_room = False
@@ -253,7 +215,7 @@ class Acceptor:
         """Start accepting. Raises OSError if the loop cannot watch the sockets."""
         self._pause()
         for sock in self._sockets:
-            self._loop.add_reader(sock, self._readable)
+            self._loop.add_reader(sock, self._on_readable)
             self._watching = True
 
     def stop(self) -> None:
@@ -343,6 +305,11 @@ class Acceptor:
     def _next_turn(self) -> None:
         self._had_turn = False
 
+    def _take_turn(self) -> int:
+        self._accepted = 0
+        self._readable()
+        return self._accepted
+
     def _readable(self) -> None:
         if self._had_turn or not self._watching:  # one call serves all sockets
             return
@@ -424,6 +391,7 @@ class Acceptor:
                     return True
                 self._exhausted(error)
                 return False
+            self._accepted += 1
             if self._behind is not None and _given_up(conn):
                 conn.close()
             else:
@@ -437,7 +405,7 @@ class Acceptor:
     def _admit(self, now: float, sock: socket.socket, address: object) -> None:
         peer = self._protocol()
         self._admission.opened(peer, host_of(address), now, partial(self._abort, peer))
-        if self._admission.flooded(now) and not _whole_record(_peek(sock) or b""):
+        if self._admission.flooded(now) and not _whole_record(peek(sock) or b""):
             done = partial(self._unpark, peer, address)
             self._parked[peer] = sock, Peek(sock, _whole_record, EVICT_AFTER_S, done)
         else:
@@ -447,13 +415,13 @@ class Acceptor:
         if failure is None:
             self._attach(peer, self._parked.pop(peer)[0], address)
         else:
-            self._admission.evicted += failure != _CLOSED  # Without the flood, it had more time.
+            self._admission.evicted += failure != CLOSED  # Without the flood, it had more time.
             self._abort(peer)
 
     def _abort(self, peer: Abortable) -> None:
         if peer in self._parked:
-            sock, peek = self._parked.pop(peer)
-            peek.cancel()
+            sock, waiting = self._parked.pop(peer)
+            waiting.cancel()
             sock.close()
             self._admission.closed(peer)
         elif peer in self._attaching:  # After a cancellation, uvloop would never report the end.

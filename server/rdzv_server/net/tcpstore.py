@@ -19,7 +19,7 @@ from rdzv_proto import limits
 from rdzv_server.core import events
 from rdzv_server.core.state import payers
 from rdzv_server.net.abortable import Abortable
-from rdzv_server.net.accept import Acceptor, Reporter
+from rdzv_server.net.accept import Acceptor, Reporter, SharedTurns
 from rdzv_server.net.admission import Admission
 from rdzv_server.net.backlog import Room
 from rdzv_server.net.connection import Host
@@ -210,7 +210,7 @@ class StoreListeners:
         self._protocol = protocol
         self._admission = admission
         self._report = report
-        self._next = ports.low
+        self._next, self._turns = ports.low, SharedTurns()
         self._open: dict[int, _Listener] = {}
         self._used: deque[int] = deque()
         """The closed ports that the system had chosen, oldest first."""
@@ -224,9 +224,8 @@ class StoreListeners:
             )
         sockets = self._bind(avoid)
         # A TCPStore client would not understand a refusal, so none is sent.
-        acceptor = Acceptor(
-            sockets, partial(self._protocol, listener), self._admission, self._report
-        )
+        protocol = partial(self._protocol, listener)
+        acceptor = Acceptor(sockets, protocol, self._admission, self._report, turns=self._turns)
         try:
             acceptor.start()
         except OSError as error:

@@ -113,7 +113,7 @@ class Verifiers:
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The protocol of a plain socket, and after the handshake the transport of `protocol`.
 
-    The socket must hold the peer's whole first record. See `accept.Peek`.
+    The socket must hold the peer's whole first record. See `peek.Peek`.
     """
 
     _socket: asyncio.Transport

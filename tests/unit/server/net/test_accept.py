@@ -18,9 +18,11 @@ import trustme
 
 from rdzv_server.net import accept
 from rdzv_server.net.abortable import Abortable
-from rdzv_server.net.accept import PEEK_BYTES, Acceptor, Peek
+from rdzv_server.net.accept import Acceptor
 from rdzv_server.net.admission import EVICT_AFTER_S, Admission
 from rdzv_server.net.listen import listeners
+from rdzv_server.net.peek import PEEK_BYTES, Peek
+from rdzv_server.net.tcpstore import StoreListeners, StorePorts
 from rdzv_server.net.tls_transport import TlsTransport
 from tests.unit.server.net.conftest import Contexts
 from tests.unit.server.net.peers import Dialer, Peer
@@ -670,6 +672,32 @@ async def test_a_silent_connection_times_out(pair: Pair) -> None:
     ends: list[str | None] = []
     Peek(pair[1], bool, 0.01, ends.append)
     await until(lambda: ends == ["its first message took longer than 0.01 seconds"])
+
+
+async def test_many_store_ports_take_turns_and_together_accept_as_much_as_one() -> None:
+    """Otherwise a flood of them all evicts a node's connection before its hello is read."""
+    loop, admission, each = asyncio.get_running_loop(), Admission(1000), 2 * accept.ACCEPTS_PER_TURN
+    order: list[int] = []
+    guests: list[Guest] = []
+    in_first_turn: list[int] = []
+
+    def protocol(listener: int) -> Guest:
+        if not order:
+            loop.call_soon(lambda: in_first_turn.extend(order))
+        order.append(listener)
+        guests.append(Guest(admission))
+        return guests[-1]
+
+    ports = StoreListeners(StorePorts(host="127.0.0.1"), protocol, admission, lambda *line: None)
+    with contextlib.ExitStack() as stack:
+        stack.callback(ports.close_all)
+        for port in [ports.open(listener) for listener in range(4)] * each:
+            stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+        await until(lambda: len(order) == 4 * each and all(one._transport for one in guests))
+        for guest in guests:
+            guest.abort()
+    assert len(in_first_turn) == accept.ACCEPTS_PER_TURN
+    assert set(order[: len(order) // 2]) == set(range(4))
 
 
 async def test_a_long_queue_does_not_starve_the_others() -> None:
