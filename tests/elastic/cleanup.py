@@ -641,6 +641,7 @@ def saves_after_a_fault(**_: object) -> None:
         for world in elastic(model, optimizer, progress, timeout=timeout):
             with world:
                 optimizer.step()
+                dist.barrier()  # A rank that has yet to get the state would not save.
                 if os.environ["FAULT"] == "keeps an object":
                     progress["odd"] = object()
                     raise dist.DistNetworkError("a link went down")
