@@ -243,6 +243,7 @@ def test_s39_a_newcomer_with_another_learning_rate_fails_alone(
     new = job.add("own_rate", environment={"RATE": "0.25"})
     new.logs("learning rate 0.25 where the running ranks have 0.5", 2 * TIMEOUT_S)
     assert new.wait() == 1
+    assert not new.events("step")
     job.trains([old])
     assert old.starts == 1
 

@@ -16,7 +16,9 @@ SCRIPT_BYTES_MAX = 1024 * 1024
 
 _CALLS_ELASTIC = re.compile(rb"(?m)^[^#\n]*\belastic\(")
 
-_NAMES_PYTHON = re.compile(r"(?<![\w./-])(?:([\w./-]+\.py)\b|(?:-u?m|--module)\s+([\w.]+))")
+_NAMES_PYTHON = re.compile(
+    r"(?<![\w./-])(?:([\w./-]+\.py)\b|(?:-u?m|--module)[ \t]+(?!\d)([\w.]+))"
+)
 
 _NAMES_FOLDER = re.compile(r"""\b(?:cd\s+|PYTHONPATH=)["']?([\w./-]+)""")
 

@@ -341,8 +341,8 @@ def _on_connection_event(tables: Tables, event: events.ConnectionEvent) -> None:
         case events.PeerActive(conn) if conn in connections:
             if (session := connections[conn].session) is not None:
                 sessions.heard(tables, session)
-        case events.Unread(conn):
-            sessions.unread(tables, connections.get(conn))
+        case events.SocketClosed(conn):
+            sessions.socket_closed(tables, connections.get(conn))
         case events.Lost(conn, reason) if conn in connections:
             sessions.connection_lost(tables, connections[conn], reason)
         case events.VersionAgreed() | events.Authenticated() | events.PeerActive() | events.Lost():

@@ -105,8 +105,8 @@ class Received(Struct, frozen=True):
     message: AnyRequest
 
 
-class Unread(Struct, frozen=True):
-    """The network layer has cut a peer that reads nothing. It keeps its lease."""
+class SocketClosed(Struct, frozen=True):
+    """A socket is gone. `Lost` follows in its run's turn, or never if the peer keeps its lease."""
 
     conn: int
 
@@ -156,7 +156,9 @@ class StoreLost(Struct, frozen=True):
     conn: int
 
 
-ConnectionEvent = Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | Unread | Lost
+ConnectionEvent = (
+    Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | SocketClosed | Lost
+)
 ProcessEvent = AcceptBacklog | StorageTrouble | ProcessHealth | TokensRemoved | WakeMore
 StoreEvent = StoreReceived | StoreOpened | StoreLost | ListenerOpened | ListenerFailed
 Event = Received | ConnectionEvent | ProcessEvent | StoreEvent

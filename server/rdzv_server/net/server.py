@@ -254,13 +254,12 @@ class Server:
         if (connection := self._connections.get(stream.conn)) is None:
             return
         self._count_abandoned(connection)
-        if connection.keeps_lease:
-            # A paused node must keep its lease, and not only its grace. So the core keeps a dead
-            # link, which it closes when the session resumes or expires.
-            self.handle(events.Unread(connection.conn))
-        else:
-            share = self.pace.presence(self.core.run_of(connection.conn))
-            self.pace.spend_later(share, partial(self.lost, connection, reason))
+        if run := self.core.run_of(connection.conn):  # Other runs cannot wait for its turn.
+            self.handle(events.SocketClosed(connection.conn))
+        # A paused node must keep its lease, and not only its grace. So the core keeps a dead
+        # link, which it closes when the session resumes or expires.
+        if not connection.keeps_lease:
+            self.pace.spend_later(self.pace.presence(run), partial(self.lost, connection, reason))
 
     def opened(self, connection: Connection) -> None:
         self._connections[connection.conn] = connection

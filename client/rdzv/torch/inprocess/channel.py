@@ -1,6 +1,9 @@
 """The messages between a torchrun agent and its elastic workers, and their local socket.
 
 `world` numbers the worlds of one group of workers, so that a late message cannot affect the next.
+
+After an upgrade in place, a restarted worker is newer than its agent. So each side skips the kinds
+and the fields that it does not know, and a new message must not be needed to train.
 """
 
 import contextlib
@@ -24,7 +27,13 @@ PACKET_BYTES_MAX = 65_536
 """A message has a few numbers and one sentence."""
 
 
-class Do(enum.Enum):
+class _Kind(enum.Enum):
+    @classmethod
+    def _missing_(cls, value: object) -> "_Kind":
+        return cls["UNKNOWN"]
+
+
+class Do(_Kind):
     """What the agent wants from a worker."""
 
     NUMBER = "number"
@@ -51,9 +60,10 @@ class Do(enum.Enum):
     """No further world will come, so exit on SIGTERM."""
     REFUSE = "refuse"
     """Another process has attached in this worker's place."""
+    UNKNOWN = "unknown"
 
 
-class Did(enum.Enum):
+class Did(_Kind):
     """What a worker tells the agent."""
 
     ATTACH = "attach"
@@ -67,8 +77,6 @@ class Did(enum.Enum):
     """It has begun a step, or its world has returned to the checkpoint."""
     OWN_STEP = "own_step"
     """A script without state has begun a step. It repeats all work since its checkpoint."""
-    PROVE = "prove"
-    """It has begun `PROGRESS_STEPS` steps in one world, so its arguments and its data work."""
     STEP = "step"
     """It has begun a step since REPORT_STEP."""
     SAVE = "save"
@@ -93,6 +101,7 @@ class Did(enum.Enum):
     FAIL = "fail"
     DETACH = "detach"
     """It continues as an ordinary worker."""
+    UNKNOWN = "unknown"
 
 
 class Order(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -136,7 +145,10 @@ class Update(msgspec.Struct, frozen=True, omit_defaults=True):
     world: int
     text: str = ""
     steps: int | None = None
-    """With HOLD and BREAK. It is None if the worker has no optimizer, and so cannot stop at one."""
+    """With HOLD and BREAK. It is None if the worker has no optimizer, and so cannot stop at one.
+
+    PROGRESS and OWN_STEP are repeated with it once a world has reached `PROGRESS_STEPS`.
+    """
     attachment: Attachment | None = None
 
 

@@ -145,8 +145,10 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
     is_whole = ranked or _next_size(tables, run, policy, counted)
     if not size and not ask.force and (is_whole or _ends_recovery(tables, run, policy, members)):
         why, action = "", "Start a spare first."
-        if _next_size(tables, run, policy, staying):
-            why = f", because it has no connection to {words.names(sorted(map(label, away)))}"
+        cut = {m for m in run.members.values() if m.session.suspect and m.drain is None}
+        absent = (away | cut) - set(members)
+        if _next_size(tables, run, policy, staying | absent):
+            why = f", because it has no connection to {words.names(sorted(map(label, absent)))}"
             action = "Try again in a few seconds, or start a spare."
         elif is_whole and run.counts.warming:
             action = "Try again when the spare has started its workers."

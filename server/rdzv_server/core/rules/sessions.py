@@ -157,13 +157,14 @@ def heard(tables: Tables, session: Session) -> None:
     leases.arm(tables, session)
 
 
-def unread(tables: Tables, connection: ConnectionState | None) -> None:
+def socket_closed(tables: Tables, connection: ConnectionState | None) -> None:
     """Note a node whose socket is gone. It must not pass for one that a fault has spared."""
     if connection is None or (session := connection.session) is None:
         return
     connection.is_cut = True
-    if session.role is Role.NODE:
+    if session.role is Role.NODE and not tables.shutting_down:
         tables.silence.disconnects.note_absent(session.id)
+        _detect_common_fault(tables)  # Those that broke just before may now be the most.
 
 
 def connection_lost(tables: Tables, connection: ConnectionState, reason: str) -> None:

@@ -50,7 +50,7 @@ class ConnectionState(Struct):
     user: str = ""
     """The person that a tool named in its hello."""
     is_cut: bool = False
-    """Its socket is gone because the peer did not read. Its session still has the whole lease."""
+    """Its socket is gone, but the grace period of its session has not begun."""
 
     @property
     def tool_account(self) -> str:

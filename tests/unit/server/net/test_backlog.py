@@ -319,6 +319,17 @@ async def test_b32_a_queue_is_known_before_the_server_first_returns_to_it(
     await until(lambda: noted.called)
 
 
+async def test_b32_a_closed_socket_is_known_before_its_run_has_its_turn(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await rig.node("a", 60)
+    (end,), (session,) = rig.server._connections.values(), rig.server.tables.sessions.values()
+    monkeypatch.setattr(rig.server.pace, "spend_later", Mock())
+    end.abort()
+    await until(lambda: some(session.connection).is_cut)
+    assert not session.suspect
+
+
 async def test_answers_that_one_write_releases_are_encoded_as_they_are_read(rig: Rig) -> None:
     writer, gone, *readers = [await rig.node(name, 60) for name in "abcdef"]
     for peer in (gone, *readers):

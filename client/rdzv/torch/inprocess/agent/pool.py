@@ -34,7 +34,7 @@ from rdzv.torch.workers import signal_group, started_with
 
 LASTING = {
     Did.LEAVE, Did.SIGTERM, Did.SET_HANDLER, Did.FAIL, Did.EXIT, Did.DETACH, Did.GIVE_UP,
-    Did.PROGRESS, Did.OWN_STEP, Did.PROVE,
+    Did.PROGRESS, Did.OWN_STEP,
 }  # fmt: skip
 """These updates are about the process, so they count in any world."""
 
@@ -89,6 +89,8 @@ class LocalWorker:
     said: dict[Did, Update] = field(default_factory=dict)
     shard: str = ""
     """The text of its last RESTORE."""
+    is_proven: bool = False
+    """It has got past its first steps, so its arguments and its data work."""
     gone: bool = False
 
     def __str__(self) -> str:
@@ -141,7 +143,8 @@ class Pool:
     @property
     def is_proven(self) -> bool:
         """True if a failure is no longer likely to come from the way this node was started."""
-        return bool(self.first(Did.PROVE) or (self.has_stepped and self.first(Did.COMPLETE)))
+        has_completed = self.has_stepped and self.first(Did.COMPLETE) is not None
+        return has_completed or any(worker.is_proven for worker in self.workers)
 
     def first(self, *kinds: Did) -> tuple[LocalWorker, Update] | None:
         """Return a worker that has sent one of these updates."""
@@ -339,6 +342,8 @@ class Pool:
             return
         if update.what is Did.RESTORE:
             worker.shard = update.text
+        elif update.what in (Did.PROGRESS, Did.OWN_STEP) and update.steps:
+            worker.is_proven = True
         if update.world == self.world or update.what in LASTING:
             worker.said.setdefault(update.what, update)
             if update.what is Did.COMPLETE:

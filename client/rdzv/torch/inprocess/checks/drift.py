@@ -6,9 +6,11 @@ The ranks compare through the store, because a collective would need all of them
 """
 
 import contextlib
+import functools
 import logging
 import math
 import os
+import time
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -40,33 +42,42 @@ SAMPLED_TENSORS, SAMPLED_VALUES = 32, 8
 STORE_S = 2.0
 """The store may be on a server that hangs. The training then goes on without the comparison."""
 
+RATES_S, RATES_POLL_S = 1.0, 0.01
+"""The running ranks get their gradients at the same time as a newcomer, so it hardly waits."""
+
 
 class Rates:
-    """Compares the learning rates, once in a world."""
+    """Compares the learning rates at the first steps of a world, before they are applied.
+
+    After one step with a wrong rate, a newcomer's gradients could ruin the weights of all ranks.
+    """
 
     def __init__(self, parts: Parts, restored_from: str) -> None:
         self._parts, self._restored_from = parts, restored_from
-        self._key = f"rdzv/rates/{parts.shard}"
-        self._own: list[float] = []
+        self._unchecked: dict[str, list[float]] = {}
+        """This rank's rates, by the key that will have those of the running ranks."""
 
     def note_step(self, number: int) -> None:
         """Raise ValueError if this rank's rates differ from those of a rank that kept its state."""
-        if number == COMPARED_STEP:
+        if number > COMPARED_STEP + 1 or self._restored_from not in ("memory", "peer"):
+            return
+        wait_s = 0.0 if self._unchecked else RATES_S  # They may never come.
+        if number <= COMPARED_STEP:
+            key = (
+                f"rdzv/{'rates' if number == COMPARED_STEP else 'first-rates'}/{self._parts.shard}"
+            )
             groups = (group for one in self._parts.optimizers for group in one.param_groups)
-            self._own = [_number(group.get("lr")) for group in groups]
+            own = [_number(group.get("lr")) for group in groups]
             if self._restored_from == "memory":
-                _ask_store(lambda store: store.set(self._key, msgspec.msgpack.encode(self._own)))
-        elif number == COMPARED_STEP + 1 and self._restored_from == "peer":
-            self._compare(_ask_store(self._fetch) or [])
+                _ask_store(lambda store: store.set(key, msgspec.msgpack.encode(own)))
+            else:
+                self._unchecked[key] = own
+        for key in list(self._unchecked):
+            if (theirs := _ask_store(functools.partial(_await_rates, key, wait_s))) is not None:
+                self._compare(self._unchecked.pop(key), theirs)
 
-    def _fetch(self, store: dist.Store) -> list[float]:
-        """This step has its gradients, so all ranks are past the last one. Otherwise let it be."""
-        if not store.check([self._key]):
-            return []
-        return _numbers(store.get(self._key))
-
-    def _compare(self, theirs: list[float]) -> None:
-        for own, other in zip(self._own, theirs, strict=False):
+    def _compare(self, ours: list[float], theirs: list[float]) -> None:
+        for own, other in zip(ours, theirs, strict=False):
             if not math.isclose(own, other, rel_tol=TOLERANCE):
                 raise ValueError(
                     f"this rank got the job's state, but has the learning rate {own!r} where "
@@ -151,6 +162,16 @@ class Weights:
             return False
         rounding = max(torch.finfo(one.dtype).eps for one in self._tensors) * math.hypot(*own)
         return math.dist(own, theirs) > TOLERANCE * math.dist(own, self._start) + rounding
+
+
+def _await_rates(key: str, wait_s: float, store: dist.Store) -> list[float] | None:
+    """The store's own wait would print a warning, and hold up its other users."""
+    deadline = time.monotonic() + wait_s
+    while not store.check([key]):
+        if time.monotonic() >= deadline:
+            return None
+        time.sleep(RATES_POLL_S)
+    return _numbers(store.get(key))
 
 
 def _collectives() -> int:

@@ -253,7 +253,7 @@ class Link:
     def begin_step(self) -> str:
         """Count a step. If all ranks have agreed to stop before it, return the reason instead."""
         stay = self.stay
-        self._report_at_step()
+        self._report_at_step(Did.PROGRESS)
         if not stay.steps:
             self.tell(Did.PROGRESS)
         with self.changed:
@@ -265,16 +265,16 @@ class Link:
 
     def note_own_step(self, *, is_new: bool) -> None:
         """Count the step of an optimizer that `elastic` was not given. Several may share one."""
-        self._report_at_step()
+        self._report_at_step(Did.OWN_STEP)
         if not self.stay.own_steps:
             self.tell(Did.OWN_STEP)
         self.stay.own_steps += is_new
 
-    def _report_at_step(self) -> None:
+    def _report_at_step(self, kind: Did) -> None:
         """Send what the agent has to know, and what only a step can show."""
         self._report_handler()
         if self.stay.all_steps + 1 == PROGRESS_STEPS:
-            self.tell(Did.PROVE)
+            self._channel.send(Update(kind, self.stay.number, steps=PROGRESS_STEPS))
         if self.stay.reports_step:
             self.stay.reports_step = False
             self.tell(Did.STEP)
@@ -527,6 +527,8 @@ class Link:
                 stay.held, stay.last = False, None
             case Do.NUMBER | Do.STOP | Do.REFUSE | Do.RELEASE:
                 self._follow_for_good(order)
+            case Do.UNKNOWN:
+                pass
 
     def _follow_for_good(self, order: Order) -> None:
         """These orders are about the process, and hold in all its worlds."""

@@ -1,4 +1,4 @@
-"""The socket between an agent and its workers is only for their own user."""
+"""The socket between an agent and its workers: for their own user, and for any version."""
 
 import errno
 import os
@@ -10,10 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from unittest import mock
 
+import msgspec
 import pytest
 
 from rdzv.torch.inprocess.agent.pool import STUCK_CHILDREN_MAX, Pool
-from rdzv.torch.inprocess.channel import new_socket
+from rdzv.torch.inprocess.channel import Attachment, Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.worker.link import Link
 from tests.kit.wait import TIMEOUT_S
 
@@ -100,3 +101,25 @@ def test_an_agent_waits_for_no_child_that_drops_a_stranger_and_lets_few_pile_up(
         finally:
             exits.set()
     assert "takes no further workers" in caplog.text
+
+
+LATER = msgspec.msgpack.encode({"what": "of a later version", "world": 0, "new": 1})
+
+
+def test_an_agent_does_not_take_a_newer_worker_for_dead() -> None:
+    with closing(Pool()) as pool, new_socket() as sock:
+        sock.connect(f"\0{pool.address}")
+        channel = Channel(sock, Order)
+        channel.send(Update(Did.ATTACH, 0, attachment=Attachment(0, 1, "default")))
+        sock.send(LATER)
+        channel.send(Update(Did.PROGRESS, 0))
+        while not (pool.has_stepped or any(worker.gone for worker in pool.workers)):
+            pool.poll(TIMEOUT_S)
+        assert pool.has_stepped
+
+
+def test_a_worker_does_not_take_a_newer_agent_for_dead() -> None:
+    near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with near, far:
+        far.send(LATER)
+        assert Channel(near, Order).receive() == Order(Do.UNKNOWN, 0)

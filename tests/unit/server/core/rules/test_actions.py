@@ -5,7 +5,7 @@ import pytest
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope
 from rdzv_proto.errors import ErrorCode
-from rdzv_server.core.events import Authenticated, StorageTrouble, Unread
+from rdzv_server.core.events import Authenticated, SocketClosed, StorageTrouble
 from rdzv_server.core.rules.actions import Action
 from tests.lab import RUN, Lab, Wire, code, policy
 
@@ -76,8 +76,8 @@ def test_closing_a_run_frees_the_places_of_its_absent_nodes(lab: Lab, since: str
 def test_closing_a_run_frees_the_places_of_nodes_that_were_cut_for_not_reading(lab: Lab) -> None:
     *cut, _ = lab.nodes(*"abcdef", "connected", rules=policy(9), lease_s=3_600)
     for node in cut:
-        lab.handle(Unread(node.join().wire.conn))
-    lab.handle(Unread(lab.node("never joined", lease_s=3_600).wire.conn))
+        lab.handle(SocketClosed(node.join().wire.conn))
+    lab.handle(SocketClosed(lab.node("never joined", lease_s=3_600).wire.conn))
     lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
     lab.advance(16)
     assert [one.node_id for one in lab.core.tables.sessions.values()] == ["connected"]

@@ -394,6 +394,12 @@ def test_a_drain_does_not_rely_on_a_spare_without_its_script(
     assert "2 nodes" in effect(drain(lab, "a", force=first_is_broken))
 
 
+def test_a_refused_drain_names_the_spare_that_has_yet_to_reconnect(lab: Lab) -> None:
+    *_, spare = (lab.node(name).join() for name in "abs")
+    spare.lose()
+    assert "it has no connection to s" in refused(drain(lab, "a")).message
+
+
 def test_the_drain_of_a_spare_does_not_leave_an_earlier_drain_with_a_broken_one(lab: Lab) -> None:
     fine = msg.Launch(user="ada", script="/a/train.py", arguments=b"")
     for name in "abstu":

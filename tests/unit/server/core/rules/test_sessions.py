@@ -356,7 +356,7 @@ def test_b32_clients_without_a_socket_do_not_hide_a_fault(lab: Lab, gone_by: str
     for number in range(8):
         ghost = lab.node(f"g{number}", run="neighbour", lease_s=3600).join()
         if gone_by == "not reading":
-            lab.handle(events.Unread(ghost.wire.conn))
+            lab.handle(events.SocketClosed(ghost.wire.conn))
     if gone_by == "a restart":
         lab.restart()
     for node in [node for run in "xy" for node in lab.world(*"ab", run=run)]:
@@ -382,12 +382,29 @@ def test_b32_connections_whose_end_waits_behind_requests_do_not_hide_a_fault(
     elif queue == "waits on a lost connection":  # It must not be subtracted twice.
         lab.world(*"klmn", run="healthy")
         for node in others:
-            lab.handle(events.Unread(node.wire.conn))
+            lab.handle(events.SocketClosed(node.wire.conn))
             lab.core.note_old_input(node.wire.conn, 0.0)
     for node in nodes:
         node.lose()
     lab.advance(1.5 if queue == "waits long" else 3)  # The neighbour's lease is 5 s.
     assert (lab.run("x").live is not None) == (queue in ("waits", "waits long"))
+
+
+@pytest.mark.parametrize("closes_last", [False, True])
+def test_b32_disconnects_that_wait_for_their_turn_do_not_hide_a_fault(
+    lab: Lab, closes_last: bool
+) -> None:
+    nodes = [node for run in "xy" for node in lab.world(*"ab", run=run)]
+    others = lab.world(*"stuvw", run="neighbour")
+    for node in nodes + others if closes_last else others + nodes:
+        lab.handle(events.SocketClosed(node.wire.conn))
+        if node in nodes:
+            node.lose()
+    lab.advance(0.5)
+    for node in others:
+        node.lose()
+    lab.advance(2.5)
+    assert all(lab.run(run).live is not None for run in "xy")
 
 
 @pytest.mark.parametrize("closes_last", [False, True])

@@ -73,7 +73,7 @@ def test_a_node_that_was_cut_for_not_reading_does_not_hide_that_the_proxy_has_di
 ) -> None:
     tenant = lab.node("tenant", peer="10.0.2.1", lease_s=3600, rules=policy(1)).join()
     assert not silence.deserted(lab.core.tables)
-    lab.handle(events.Unread(tenant.wire.conn))
+    lab.handle(events.SocketClosed(tenant.wire.conn))
     assert silence.deserted(lab.core.tables)
     assert silence.none_connected(lab.core.tables)
 

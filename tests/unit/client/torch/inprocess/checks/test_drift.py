@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
@@ -165,3 +166,41 @@ def test_ranks_that_share_a_seed_by_mistake_are_warned_once(
     for seeds in worlds:
         job.world(seeds, reseeds=reseeds)
     assert caplog.text.count("like another rank") == (0 if reseeds else warnings)
+
+
+def with_rate(rate: float, source: str) -> tuple[drift.Rates, dict[str, float]]:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=rate)
+    return drift.Rates(Parts((model, optimizer)), source), optimizer.param_groups[0]
+
+
+@pytest.mark.parametrize("wrong_at", [1, 2])
+def test_a_wrong_rate_is_found_before_it_is_applied(
+    monkeypatch: pytest.MonkeyPatch, wrong_at: int
+) -> None:
+    pair = Pair(monkeypatch)
+    (running, _), (new, group) = with_rate(0.01, "memory"), with_rate(0.01, "peer")
+    for number in range(1, wrong_at):
+        running.note_step(number)
+        new.note_step(number)
+
+    def is_late(keys: list[str]) -> bool:
+        pair.store.check.side_effect = lambda keys: True
+        pair.store.get.side_effect = lambda key: msgspec.msgpack.encode([0.01])
+        return False
+
+    group["lr"], pair.store.check.side_effect = 100.0, is_late
+    with pytest.raises(ValueError, match=r"rate 100\.0 where the running ranks have 0\.01"):
+        new.note_step(wrong_at)
+
+
+def test_rates_that_come_too_late_are_compared_at_the_next_step(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    Pair(monkeypatch)
+    monkeypatch.setattr(drift, "RATES_S", 0.0)
+    (running, _), (new, _) = with_rate(0.01, "memory"), with_rate(100.0, "peer")
+    new.note_step(1)
+    running.note_step(1)
+    with pytest.raises(ValueError, match=r"rate 100\.0"):
+        new.note_step(2)

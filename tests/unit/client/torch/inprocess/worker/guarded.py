@@ -35,7 +35,7 @@ class Guarded:
         self.scaler = torch.amp.GradScaler("cpu")
         self.link = cast("Any", SimpleNamespace(begin_step=lambda: "", counts_steps=False))
         self.told: list[Did] = []
-        self.link._report_at_step, self.link.tell = lambda: None, self.told.append
+        self.link._report_at_step, self.link.tell = lambda kind: None, self.told.append
         self.link.note_own_step = partial(Link.note_own_step, self.link)
         self.gate = StepGate(self.link, torch.device("cpu"))
         self.gate._flag = Flag()  # type: ignore[assignment]

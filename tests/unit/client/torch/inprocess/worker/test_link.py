@@ -29,9 +29,9 @@ def test_a_worker_finds_the_ranks_of_its_node_by_the_number_from_its_agent(
 def test_a_worker_reports_one_step_for_each_time_that_it_is_asked() -> None:
     link = Mock()
     link.stay = link.newest = Stay(1, "")
-    Link._report_at_step(link)
+    Link._report_at_step(link, Did.PROGRESS)
     link.tell.assert_not_called()
     Link._follow(link, Order(Do.REPORT_STEP, 1))
     for _ in range(2):
-        Link._report_at_step(link)
+        Link._report_at_step(link, Did.PROGRESS)
     link.tell.assert_called_once_with(Did.STEP)
