@@ -299,7 +299,7 @@ class Term:
             elif not silence.deserted(server.tables):
                 await own.try_holding(cluster.address)
             elif await _is_cut_off(server, own, cluster.address):
-                suspect = f"why {cluster.address} (--advertise) refuses connections"
+                suspect = f"why {cluster.address} (--advertise) refuses connections or is gone"
                 self._step_down(server.tables, lead, suspect)
             pause_s = CHECK_S if own.reached else RETRY_S
             with contextlib.suppress(asyncio.TimeoutError):

@@ -21,7 +21,10 @@ RETRY_S = 5.0
 """A proxy may start after the server. Each attempt costs a name lookup, and may never succeed."""
 
 ANSWER_S = 1.0
-"""A refusal takes one round trip. Silence shows nothing, since a NAT may drop its own side."""
+"""A refusal takes one round trip. Silence alone shows nothing: a NAT may drop its own side."""
+
+SILENT_S = 0.5
+"""An address that has accepted a connection before is gone if it does not answer in this time."""
 
 HOLD_S = 4.0
 """A proxy that cannot reach the server closes the connection, HAProxy after 3 s. The server itself
@@ -40,6 +43,8 @@ class OwnAddress:
         """It has once not refused, so a refusal means something."""
         self._holds = False
         """It has once kept a silent connection, so a hang-up means something."""
+        self._answered: set[object] = set()
+        """These addresses have once accepted a connection, so their silence means something."""
         self._trial_at = -math.inf
         self._lookup = SingleFlight[None]("rdzv-own-address")  # Without DNS, it takes 30 s.
         self._found: list[Any] = []
@@ -50,7 +55,7 @@ class OwnAddress:
         self.reached = not await self.refuses(address) and bool(self._found)
 
     async def refuses(self, address: str) -> bool:
-        """Return True if every address behind HOST:PORT turns a connection away."""
+        """Return True if every address behind HOST:PORT turns a connection away, or is gone."""
         return await self._refuses(address, hold=self._holds)
 
     async def try_holding(self, address: str) -> None:
@@ -81,10 +86,24 @@ class OwnAddress:
             with socket.socket(family, kind) as sock:
                 sock.setblocking(False)
                 try:
-                    await loop.sock_connect(sock, to)
+                    if not await self._connects(sock, to):
+                        continue
                     if hold and not await loop.sock_recv(sock, 1):
                         continue
                 except ConnectionError:
                     continue
                 return False
+        return True
+
+    async def _connects(self, sock: socket.socket, to: Any) -> bool:
+        """A proxy's pod or machine may vanish just after the proxy has closed its connections."""
+        attempt = asyncio.get_running_loop().sock_connect(sock, to)
+        if to not in self._answered:
+            await attempt
+            self._answered.add(to)
+            return True
+        try:
+            await asyncio.wait_for(attempt, SILENT_S)
+        except (OSError, asyncio.TimeoutError):
+            return False
         return True

@@ -1,9 +1,10 @@
 """A leader's attempts to reach its own address."""
 
 import asyncio
+import errno
 import socket
 import threading
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -52,3 +53,24 @@ async def test_a_failed_lookup_neither_counts_as_reaching_nor_hides_a_refusal(
             await own.try_reaching("proxy:1")
             assert own.reached is reached
     assert await own.refuses("proxy:1")
+
+
+@pytest.mark.parametrize("has_answered", [False, True])
+@pytest.mark.parametrize("is_silent", [False, True], ids=["no route", "silent"])
+async def test_an_address_that_vanishes_counts_only_if_it_has_answered_before(
+    monkeypatch: pytest.MonkeyPatch, has_answered: bool, is_silent: bool
+) -> None:
+    async def vanished(*_: object) -> None:
+        if is_silent:
+            await asyncio.Event().wait()
+        raise OSError(errno.EHOSTUNREACH, "No route to host")
+
+    own, loop = own_address.OwnAddress(), Mock(sock_connect=AsyncMock())
+    names = {"wait_for": asyncio.wait_for, "TimeoutError": asyncio.TimeoutError}
+    monkeypatch.setattr(own_address, "asyncio", Mock(get_running_loop=lambda: loop, **names))
+    monkeypatch.setattr(own_address, "ANSWER_S", 30 if has_answered else 0.05)
+    monkeypatch.setattr(own_address, "SILENT_S", 0.01)
+    if has_answered:
+        await own.try_reaching("127.0.0.1:1")
+    loop.sock_connect = vanished
+    assert await own.refuses("127.0.0.1:1") is has_answered
