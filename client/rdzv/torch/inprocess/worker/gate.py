@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch.amp import GradScaler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.checks.forgotten import StrayOptimizers
 from rdzv.torch.inprocess.patches.wrapping import AROUND_DDP, AROUND_LOAD, ON_ERROR, watching
 from rdzv.torch.inprocess.signals.warm_up import run_deferred_handlers
@@ -184,6 +185,8 @@ class StepGate:
         self._mark = CollectiveMark()
         self._depth = 0
         self._on_device = self._is_torn = False
+        self._failed_check = ""
+        """The error of a check before a step. A script that skips bad batches may catch it."""
         self.on_iteration: Callable[[int], None] = lambda number: None
         """Gets the number of each iteration of this world, before its first step."""
 
@@ -416,6 +419,9 @@ class StepGate:
 
     def _enter(self, optimizer: torch.optim.Optimizer, *, early: bool = False) -> None:
         """An `early` gate stands before a wrapper, whose work the GPU could not skip."""
+        if self._failed_check:
+            self._link.tell(Did.FAIL, self._failed_check)
+            exit_without_cleanup(f"its script has caught this and gone on: {self._failed_check}")
         self._on_device = False
         self._modes.note_start()
         try:
@@ -461,8 +467,12 @@ class StepGate:
         if reason := self._link.begin_step():
             self.check()  # Once these gradients are whole, every rank has done the last step.
             raise WorldEnded(reason)
-        self._parts.gradients.check(self._parts.is_reduced)
-        self.on_iteration(self._link.stay.steps)
+        try:
+            self._parts.gradients.check(self._parts.is_reduced)
+            self.on_iteration(self._link.stay.steps)
+        except Exception as error:
+            self._failed_check = describe(error)
+            raise
         self._buffers.copy()
         flag = self._flag
         if self._shard_groups:

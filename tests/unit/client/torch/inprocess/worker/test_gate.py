@@ -3,6 +3,7 @@
 import sys
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -223,6 +224,20 @@ def test_a_script_that_swallows_a_pause_again_and_again_is_ended(
         with pytest.raises(WorldEnded):
             one.optimizers[0].step()
     assert "except Exception" in last_words[0]
+
+
+@pytest.mark.parametrize("goes_on_with", [0, 1], ids=["the next batch", "the next optimizer"])
+def test_a_script_that_catches_a_failed_check_makes_no_further_step(
+    one: Guarded, monkeypatch: pytest.MonkeyPatch, goes_on_with: int
+) -> None:
+    monkeypatch.setattr(gate, "exit_without_cleanup", sys.exit)
+    one.link.tell = Mock()
+    one.gate.on_iteration = Mock(side_effect=[ValueError("another rate"), None])
+    with pytest.raises(ValueError, match="another rate"):
+        train(one, "0")
+    with pytest.raises(SystemExit, match=r"caught this and gone on: .*another rate"):
+        train(one, str(goes_on_with))
+    assert one.link.tell.call_args.args[0] is Did.FAIL
 
 
 def test_a_block_that_ends_normally_after_one_refused_step_has_swallowed_it(
