@@ -32,6 +32,9 @@ In a flood, each accept evicts the oldest of at least 64 openings. A connection 
 the four turns of the loop that it takes to read its hello, however long they are.
 """
 
+STRANGERS_PER_ACCEPT = 16
+"""Closing this many connections at once costs about as much as serving one."""
+
 TLS_ACCEPTS_PER_TURN = 8
 """The first half of a handshake often follows at once, so this is up to 10 ms of work."""
 
@@ -164,6 +167,7 @@ class Acceptor:
         behind: is called when connections begin to wait in the listen backlog, and when that ends.
         busy: is sent to plain connections that are turned away.
         turns: is shared with other ports, so that a flood of them all cannot crowd out this loop.
+        shut_out: returns True for a host whose connection is closed at once, and takes no place.
     """
 
     def __init__(
@@ -179,13 +183,14 @@ class Acceptor:
         busy: bytes = b"",
         handshake_s: float = HANDSHAKE_S,
         turns: SharedTurns | None = None,
+        shut_out: Callable[[str], bool] | None = None,
     ) -> None:
         self._sockets = deque(sockets)
         self._protocol = protocol
         self._admission = admission
         self._report = report
         self._tls, self._verifiers = tls, Verifiers(self._stuck)
-        self._busy = busy
+        self._busy, self._shut_out = busy, shut_out
         self._on_behind = behind
         self._behind: asyncio.TimerHandle | None = None
         """This timer runs while connections wait in the listen backlog."""
@@ -380,22 +385,29 @@ class Acceptor:
 
     def _accept(self, take: Callable[[socket.socket, object], None]) -> bool:
         """Pass one connection to `take`. Returns False if there is no point in trying again now."""
-        for _ in range(len(self._sockets)):
+        empty = strangers = 0
+        while empty < len(self._sockets):
             self._sockets.rotate()
             try:
                 conn, address = self._sockets[0].accept()
             except (BlockingIOError, InterruptedError):
+                empty += 1
                 continue
             except OSError as error:
                 if error.errno in _CONNECTION_ERRORS:
                     return True
                 self._exhausted(error)
                 return False
-            self._accepted += 1
-            if self._behind is not None and _given_up(conn):
+            if self._shut_out is not None and self._shut_out(host_of(address)):
+                conn.close()
+                empty, strangers = 0, strangers + 1
+                if strangers < STRANGERS_PER_ACCEPT:
+                    continue
+            elif self._behind is not None and _given_up(conn):
                 conn.close()
             else:
                 take(conn, address)
+            self._accepted += 1
             return True
         self._catch_up()
         return False

@@ -21,6 +21,7 @@ from rdzv_server.core import events
 from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.core.durable.saving import by_run
 from rdzv_server.core.rules import silence
+from rdzv_server.core.rules.tcpstore import shut_out
 from rdzv_server.core.settings import Identity, Settings
 from rdzv_server.core.state.tcpstore import SHARED
 from rdzv_server.health import CommitStats, Health, Starvation
@@ -153,8 +154,9 @@ class Server:
         self._connections: dict[int, Connection] = {}
         """The rdzv connections that the core knows."""
         self._listeners = StoreListeners(
-            store_ports or StorePorts(), self._store_protocol, self.admission, self.report
-        )
+            store_ports or StorePorts(), self._store_protocol, self.admission, self.report,
+            self._shut_out,
+        )  # fmt: skip
         self._empty = asyncio.Event()
         self._empty.set()
         self._stopped = self._accepts_wait = False
@@ -180,6 +182,12 @@ class Server:
     def _store_protocol(self, listener: int) -> StoreConnection:
         self._accepted += 1
         return StoreConnection(self, self._accepted, listener)
+
+    def _shut_out(self, listener: int, host: str) -> bool:
+        is_stranger = shut_out(self.tables, listener, host)
+        if self.tables.effects:
+            self._store(self.core.outcome())
+        return is_stranger
 
     def behind(self, behind: bool) -> None:
         """Tell the core whether connections are waiting to be accepted."""

@@ -196,7 +196,8 @@ class _Listener(Struct, frozen=True):
 class StoreListeners:
     """The open store ports. Each takes a descriptor, and counts in `admission`.
 
-    `protocol` creates a connection, given its listener's number.
+    `protocol` creates a connection, given its listener's number. `shut_out` gets that number and a
+    host, and returns True if the host's connection can be closed at once.
     """
 
     def __init__(
@@ -205,8 +206,9 @@ class StoreListeners:
         protocol: Callable[[int], Abortable],
         admission: Admission,
         report: Reporter,
+        shut_out: Callable[[int, str], bool] = lambda listener, host: False,
     ) -> None:
-        self._ports = ports
+        self._ports, self._shut_out = ports, shut_out
         self._protocol = protocol
         self._admission = admission
         self._report = report
@@ -224,8 +226,10 @@ class StoreListeners:
             )
         sockets = self._bind(avoid)
         # A TCPStore client would not understand a refusal, so none is sent.
-        protocol = partial(self._protocol, listener)
-        acceptor = Acceptor(sockets, protocol, self._admission, self._report, turns=self._turns)
+        acceptor = Acceptor(
+            sockets, partial(self._protocol, listener), self._admission, self._report,
+            turns=self._turns, shut_out=partial(self._shut_out, listener),
+        )  # fmt: skip
         try:
             acceptor.start()
         except OSError as error:

@@ -202,11 +202,10 @@ def opened(tables: Tables, event: events.StoreOpened) -> None:
     if store is None or store.stage is not StoreStage.OPEN:
         tables.effects.append(events.StoreClose(event.conn))  # came just before the listener closed
         return
-    client = StoreClient(event.conn, event.peer_host, store)
-    if tables.settings.guarded and not _is_node_address(tables, store, event.peer_host):
-        tables.denied += 1
-        _refuse(tables, client, "no node of this generation has its address")
+    if shut_out(tables, event.listener, event.peer_host):
+        tables.effects.append(events.StoreClose(event.conn, refused=True))
         return
+    client = StoreClient(event.conn, event.peer_host, store)
     if why := descriptors.shortage(tables, store.run_id):
         _notify_agents(tables, store, why)
         _refuse(tables, client, why)
@@ -214,6 +213,19 @@ def opened(tables: Tables, event: events.StoreOpened) -> None:
     store.clients[event.conn] = tables.store_clients[event.conn] = client
     store.accepted += 1
     tables.deadlines.set(("greet", event.conn, 0), tables.t + tables.settings.hello_timeout_s)
+
+
+def shut_out(tables: Tables, listener: int, host: str) -> bool:
+    """Return True if this host may not use the store, and count its connection as refused.
+
+    The network layer asks before it sets a connection up, so that a flood holds up no worker.
+    """
+    store = tables.stores.get(listener)
+    if store is None or not tables.settings.guarded or _is_node_address(tables, store, host):
+        return False
+    tables.denied += 1
+    _count_refusal(tables, store, host, "no node of this generation has its address")
+    return True
 
 
 def received(tables: Tables, event: events.StoreReceived) -> None:
@@ -355,16 +367,19 @@ def _is_node_address(tables: Tables, store: Store, host: str) -> bool:
 
 
 def _refuse(tables: Tables, client: StoreClient, reason: str) -> None:
-    store = client.store
+    _count_refusal(tables, client.store, client.peer_host, reason)
+    tables.effects.append(events.StoreClose(client.conn, refused=True))
+
+
+def _count_refusal(tables: Tables, store: Store, host: str, reason: str) -> None:
     store.refusals += 1
     logged_at = store.refusal_logged_at
     if logged_at is None or tables.t - logged_at >= REFUSAL_LOG_INTERVAL_S:
         tables.report(
             "store_client_closed", level="warning", run=store.run_id, fence=store.fence,
-            peer=client.peer_host, reason=reason, suppressed=store.refusals - 1,
+            peer=host, reason=reason, suppressed=store.refusals - 1,
         )  # fmt: skip
         store.refusals, store.refusal_logged_at = 0, tables.t
-    tables.effects.append(events.StoreClose(client.conn, refused=True))
 
 
 def _forget(tables: Tables, client: StoreClient) -> None:

@@ -700,6 +700,23 @@ async def test_many_store_ports_take_turns_and_together_accept_as_much_as_one() 
     assert set(order[: len(order) // 2]) == set(range(4))
 
 
+async def test_a_client_behind_many_strangers_is_accepted_in_the_first_turn(listen: Listen) -> None:
+    loop, count = asyncio.get_running_loop(), 4 * accept.ACCEPTS_PER_TURN
+    in_first_turn: list[int] = []
+
+    def shut_out(host: str) -> bool:
+        loop.call_soon(lambda: in_first_turn.append(len(port.guests)))
+        return host != "127.0.0.1"
+
+    port = listen(Admission(100, 3), shut_out=shut_out)
+    with contextlib.ExitStack() as stack:
+        for host in [*count * ["127.0.0.2"], "127.0.0.1"]:
+            address = port.sock.getsockname()
+            stack.enter_context(socket.create_connection(address, source_address=(host, 0)))
+        await until(lambda: len(in_first_turn) > count)
+        assert (in_first_turn[0], port.admission.connections) == (1, 1)
+
+
 async def test_a_long_queue_does_not_starve_the_others() -> None:
     sockets, admission = listeners("127.0.0.1", 0) + listeners("127.0.0.1", 0), Admission(100, 2)
     guests = [Guest(admission), Guest(admission)]

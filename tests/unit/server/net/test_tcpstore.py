@@ -1,6 +1,7 @@
 """Store ports and TCPStore connections, on real sockets."""
 
 import asyncio
+import dataclasses
 import errno
 import os
 import socket
@@ -399,6 +400,17 @@ async def test_l10_all_stores_of_a_run_have_one_share(rig: Rig, node: Peer, clie
     await (await rig.connect(HELLO, port)).exchange(ping(1), pong(1))
     old, new = (one for one in rig.server._streams.values() if isinstance(one, StoreConnection))
     assert old.share is new.share
+
+
+async def test_t2_a_stranger_at_a_store_is_closed_and_logged_before_it_takes_a_place(
+    rig: Rig, port: int, logged: Logged, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tables = rig.server.tables
+    tables.settings = dataclasses.replace(tables.settings, guarded=True)
+    monkeypatch.setattr(rig.server.admission, "opened", opened := Mock())
+    with socket.create_connection(("127.0.0.1", port), source_address=("127.0.0.2", 0)):
+        await until(lambda: logged["store_client_closed"])
+    assert (tables.denied, opened.called) == (1, False)
 
 
 async def test_l10_tiny_requests_are_spread_over_steps(
