@@ -492,8 +492,10 @@ def _exit_now() -> None:
 
 
 async def _is_cut_off(server: Server, own: OwnAddress, address: str) -> bool:
-    """In a flood, the server itself hangs up early. A tool or a monitor's check is no flood."""
+    """In a flood, the server itself hangs up early, so only a failure to connect counts then."""
     admission = server.admission
     before = admission.evicted, admission.turned_away
-    refused = await own.refuses(address) and before == (admission.evicted, admission.turned_away)
+    refused = await own.refuses(address)
+    if refused and before != (admission.evicted, admission.turned_away):
+        refused = await own.refuses_to_connect(address)
     return refused and silence.none_connected(server.tables)

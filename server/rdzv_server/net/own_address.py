@@ -58,6 +58,10 @@ class OwnAddress:
         """Return True if every address behind HOST:PORT turns a connection away, or is gone."""
         return await self._refuses(address, hold=self._holds)
 
+    async def refuses_to_connect(self, address: str) -> bool:
+        """As `refuses`, but a later hang-up does not count."""
+        return await self._refuses(address, hold=False)
+
     async def try_holding(self, address: str) -> None:
         """Find out whether it keeps a silent connection. A proxy that dies ends this at once."""
         if not self._holds and time.monotonic() >= self._trial_at:

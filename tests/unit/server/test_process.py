@@ -5,7 +5,7 @@ import contextlib
 import subprocess
 import sys
 import time
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -43,8 +43,9 @@ async def test_a_deposed_leader_tells_systemd_and_pings_its_watchdog_before_etcd
 
 
 @pytest.mark.parametrize("meanwhile", ["a tool", "an expiry", "an eviction", "a node"])
+@pytest.mark.parametrize("connects", [True, False])
 async def test_a_hang_up_of_the_own_address_counts_unless_a_flood_or_a_node_came(
-    meanwhile: str,
+    meanwhile: str, connects: bool
 ) -> None:
     lab, admission = Lab(), Admission(100)
     (node,) = lab.world("a")
@@ -61,8 +62,9 @@ async def test_a_hang_up_of_the_own_address_counts_unless_a_flood_or_a_node_came
         return True
 
     server = Mock(admission=admission, tables=lab.core.tables)
-    counts = meanwhile in ("a tool", "an expiry")
-    assert await _is_cut_off(server, Mock(refuses=refuses), "proxy:1") is counts
+    own = Mock(refuses=refuses, refuses_to_connect=AsyncMock(return_value=not connects))
+    counts = meanwhile in ("a tool", "an expiry") or (meanwhile == "an eviction" and not connects)
+    assert await _is_cut_off(server, own, "proxy:1") is counts
 
 
 BETWEEN_TERMS = """
