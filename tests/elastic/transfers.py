@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import struct
+import sys
 import threading
 import time
 
@@ -54,6 +55,8 @@ def large(**_: object) -> None:
         with world:
             report("world", source=world.restored_from)
             ddp = DistributedDataParallel(model)
+            if os.environ.get("DATA") == "empty":
+                sys.exit()
             for number in itertools.count():
                 if number == 3 and (path := os.environ.get("DATA")):
                     os.stat(path)

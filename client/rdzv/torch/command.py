@@ -20,6 +20,8 @@ _NAMES_PYTHON = re.compile(
     r"(?<![\w./-])(?:([\w./-]+\.py)\b|(?:-u?m|--module)[ \t]+(?!\d)([\w.]+))"
 )
 
+_COMMENT = re.compile(r"(?<!\S)#")
+
 _NAMES_FOLDER = re.compile(r"""\b(?:cd\s+|PYTHONPATH=)["']?([\w./-]+)""")
 
 FOLDERS_MAX = 8
@@ -197,7 +199,7 @@ def wraps_elastic(command: Command, text: bytes) -> bool:
     if command.file.endswith(".py"):
         return False
     lines = [] if b"\0" in text else text.decode(errors="replace").splitlines()
-    code = [line for line in lines if not line.lstrip().startswith("#")]
+    code = [_COMMENT.split(line, maxsplit=1)[0] for line in lines]
     whole = os.path.expandvars("\n".join([" ".join(command.arguments), *code]))
     # The dash in `${SCRIPT:-train.py}` is no part of the name.
     whole = whole.replace(":-", " ").replace("~/", os.path.expanduser("~/"))

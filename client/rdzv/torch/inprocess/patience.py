@@ -59,6 +59,11 @@ PREMATURE = (
 )
 """The others may as well be in a long final save, so the newcomer must not fail."""
 
+EXITED_IDLE = (
+    "this worker got the state of a running job, and called sys.exit() before its first step. "
+    "Compare its arguments and its data with those of the other nodes"
+)
+
 UNREACHABLE = (
     "this node is new, and the ranks did not connect in time since it joined. Look for a firewall "
     "or a wrong interface between it and the others. If they are only slow, raise pause_timeout"

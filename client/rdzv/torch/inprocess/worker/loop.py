@@ -40,7 +40,7 @@ from rdzv.torch.inprocess.patches.checkpoints import (
 )
 from rdzv.torch.inprocess.patches.compiled import forget_world
 from rdzv.torch.inprocess.patches.loaders import overlook_loaders, protect_loaders
-from rdzv.torch.inprocess.patience import PREMATURE
+from rdzv.torch.inprocess.patience import EXITED_IDLE, PREMATURE
 from rdzv.torch.inprocess.signals import sigterm
 from rdzv.torch.inprocess.signals.warm_up import (
     is_rebuilding,
@@ -333,6 +333,7 @@ class _Trainer(Ordinary):
         if self._gate.note_error(error) or isinstance(error, Interrupted):
             self._judge_state()
         self._exit_if_killed(error)
+        self._fail_if_idle_newcomer(error)
         if is_success(error) or (error is None and (link.signalled or link.asked_to_stop)):
             self._end(Did.EXIT)  # The others may be in a collective, and would never complete.
         elif error is None:
@@ -368,6 +369,15 @@ class _Trainer(Ordinary):
             self._end(Did.FAIL, "it sent itself SIGTERM")
             self._exit_if_stateless(terminated)
             raise terminated
+
+    def _fail_if_idle_newcomer(self, error: BaseException | None) -> None:
+        """It has probably found no data. If it counted as finished, the job could end."""
+        link, world = self._link, self._world
+        is_new = world is not None and world.restored_from == "peer" and not self._stepped
+        is_told_to = link.signalled or link.asked_to_stop
+        if is_success(error) and is_new and link.counts_steps and not is_told_to:
+            self._end(Did.FAIL, EXITED_IDLE)
+            raise SystemExit(f"rdzv: {EXITED_IDLE}") from error
 
     def _may_be_from_abort(self, error: BaseException) -> bool:
         return is_from_helper(error) or (
