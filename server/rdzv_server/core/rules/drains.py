@@ -206,7 +206,7 @@ def _growth(
 
 
 def _cost(live: Generation, back: list[Member]) -> str:
-    cold = sorted(label(m) for m in back if m.join is not None and m.join.workers == "stopped")
+    cold = sorted(label(m) for m in back if m.join and m.join.workers in ("stopped", "ordinary"))
     if not (cold and live.elastic):
         return ""
     return (

@@ -371,12 +371,13 @@ def test_an_undrain_says_when_the_world_grows(lab: Lab, workers: str, when: str)
     assert effect(undrain(lab, "b")).endswith(f"; the run forms again {when}, with 2 nodes")
 
 
-def test_an_undrain_says_if_it_restarts_an_elastic_job(lab: Lab) -> None:
+@pytest.mark.parametrize("workers", ["stopped", "ordinary"])
+def test_an_undrain_says_if_it_restarts_an_elastic_job(lab: Lab, workers: str) -> None:
     a = lab.node("a", rules=policy(1, 2)).join(workers="ready")
     lab.advance(3)
     a.ask(msg.WorkersUp(fence=a.assignment.fence, elastic=True))
     drain(lab, "b", force=True)
-    lab.node("b", rules=policy(1, 2)).join(workers="stopped")
+    lab.node("b", rules=policy(1, 2)).join(workers=workers)
     assert "all workers restart" in effect(undrain(lab, "b", dry_run=True))
 
 
