@@ -163,6 +163,9 @@ class Server:
         self._notice_at = math.inf
         """When to tell the nodes that the storage has failed."""
 
+        self._start(loaded, stored)
+
+    def _start(self, loaded: Loaded, stored: Stored | None) -> None:
         if stored is not None:
             self._group_commit.resume(stored.bundled)
         if stored is not None and (stored.unsaved or stored.full):
