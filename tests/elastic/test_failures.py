@@ -1,5 +1,6 @@
 """Elastic jobs whose workers fail or hang."""
 
+import os
 import re
 import signal
 
@@ -69,10 +70,12 @@ def test_a_replacement_without_its_data_does_not_end_a_job_of_a_fixed_size(
     cluster: Cluster,
 ) -> None:
     job = Job(cluster, "2", restarts=0)
-    healthy, gone = nodes = [job.add("transfers:large") for _ in range(2)]
+    environment = {"STOPS_ON_FLAG": "1"}
+    healthy, gone = nodes = [job.add("transfers:large", environment=environment) for _ in range(2)]
     job.trains(nodes)
-    gone.signal(signal.SIGTERM)
-    gone.error()
+    os.kill(gone.worker_pids()[0], signal.SIGTERM)  # Its exit with 0 must not end the job either.
+    assert gone.wait() == 1
+    assert "the other nodes had not finished" in gone.log
     wrong = job.add("transfers:large", environment={"DATA": "mistyped"})
     assert wrong.wait() == 1
     assert wrong.events("step")

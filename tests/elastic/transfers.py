@@ -51,6 +51,9 @@ def large(**_: object) -> None:
     if dies_in := os.environ.get("DIES_IN"):
         size = WEIGHTS_BYTES // 16 + WEIGHTS_BYTES * ("state", "ddp").index(dies_in)
         threading.Thread(target=_die_after, args=(size,), daemon=True).start()
+    signals: list[int] = []
+    if os.environ.get("STOPS_ON_FLAG"):
+        signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     for world in elastic(model, optimizer, progress):
         with world:
             report("world", source=world.restored_from)
@@ -58,6 +61,8 @@ def large(**_: object) -> None:
             if os.environ.get("DATA") == "empty":
                 sys.exit()
             for number in itertools.count():
+                if signals:
+                    sys.exit(0)
                 if number == 3 and (path := os.environ.get("DATA")):
                     os.stat(path)
                 optimizer.zero_grad()

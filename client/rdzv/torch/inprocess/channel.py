@@ -90,7 +90,9 @@ class Did(_Kind):
     COMPLETE = "complete"
     """It has reached the end of the loop's body."""
     EXIT = "exit"
-    """It has left the loop on purpose, and does not wait for the others."""
+    """It has left the loop on purpose, and does not wait for the others. It has a text only if a
+    signal was the cause.
+    """
     LEAVE = "leave"
     """It wants its node to leave the job."""
     SIGTERM = "sigterm"

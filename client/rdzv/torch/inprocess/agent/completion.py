@@ -1,8 +1,10 @@
 """Decides how long a node that has completed the loop waits for the others."""
 
 import time
+from collections.abc import Callable
 
 from rdzv.engine.latch import Latch
+from rdzv.torch.inprocess.patience import CHECK_S
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 
@@ -37,3 +39,9 @@ class Completion:
         if connected and not self._reply.is_set():
             self._hopeful_at = min(now, self._hopeful_until)
         return not self.released and now > self._hopeful_at + self._patience_s
+
+    def breaks(self, is_connected: Callable[[], bool]) -> bool:
+        """Wait for the other nodes. Return True if the world ends before they complete the loop."""
+        while not (self._reply.wait(CHECK_S) or self.is_futile(connected=is_connected())):
+            pass
+        return isinstance(self._reply.value, msg.Error) and not self.timed_out

@@ -17,7 +17,13 @@ from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.agent.absence import NO_CLEANUP, Absence, has_other_survivors
 from rdzv.torch.inprocess.agent.completion import Completion
 from rdzv.torch.inprocess.agent.departure import Departure
-from rdzv.torch.inprocess.agent.endings import ClosedError, DetachedError, FailedError, RestartError
+from rdzv.torch.inprocess.agent.endings import (
+    ClosedError,
+    DetachedError,
+    FailedError,
+    RestartError,
+    check_workers,
+)
 from rdzv.torch.inprocess.agent.entry import EntryDeadline, Limit
 from rdzv.torch.inprocess.agent.joins import BackgroundJoin
 from rdzv.torch.inprocess.agent.network.monitor import NetworkMonitor
@@ -102,6 +108,7 @@ class Supervisor:
         self._outdated = self._restart = self._detached = self._completed = self._went_ahead = False
         self._over = self._closed = self._between_worlds = self._signalled = False
         self._up: Generation | None = None
+        self._completion: Completion | None = None
         if generation is None:
             self._in_charge.set(True)
         join.on_reply = self._pool.wake
@@ -180,6 +187,11 @@ class Supervisor:
         if not self.crash:
             return math.inf
         return min(time.monotonic(), math.inf if self._pool.has_stepped else earlier)
+
+    def has_stopped_alone(self) -> bool:
+        """If the workers have exited with 0 on a signal, wait to see whether the others do too."""
+        wait = self._completion if self._pool.has_exited_on_signal else None
+        return wait is not None and wait.breaks(lambda: self._node.engine.connected)
 
     def close(self, *, outlast: bool = False) -> None:
         if outlast:
@@ -311,7 +323,7 @@ class Supervisor:
             for key in (PAUSE_KEY, state_key(pool))
         )
         entry: list[Latch[msg.AnyReply]] = []
-        completion: list[Completion] = []
+        self._completion = None
 
         def until(condition: Callable[[], object], timeout_s: float = math.inf) -> bool:
             """Wait while the world works. Return False if it breaks or the time is up."""
@@ -320,7 +332,7 @@ class Supervisor:
                 self._entry.is_needed &= not isinstance(state.value, msg.KvValue)
                 self._note_entry(generation, entry)
                 self._report_up(generation)
-                self._complete(generation, completion)
+                self._complete(generation)
                 return bool(generation.over or pool.first(Did.BREAK))
 
             return self._wait(lambda: over() or condition(), timeout_s) and not over()
@@ -420,18 +432,18 @@ class Supervisor:
             self._up, self._new = generation, False
             self.network.note_success()
 
-    def _complete(self, generation: Generation, waits: list[Completion]) -> None:
+    def _complete(self, generation: Generation) -> None:
         """End the loop on all nodes or on none. A node that finished cannot help the others."""
         if worker := self._pool.silent(Did.COMPLETE, Did.EXIT):
             if time.monotonic() > self._pool.completed_at + COMPLETE_S:  # It may only be saving.
                 self._pool.completed_at = math.inf
                 self._log(logging.WARNING, f"{worker} {UNEVEN}")
             return
-        if not waits:
+        if (wait := self._completion) is None:
             meeting = self._server.meet(generation, "complete", None, COMPLETE_S)
-            waits.append(Completion(meeting, COMPLETE_S, self._timeout_s))
-        futile = waits[0].is_futile(connected=self._node.engine.connected)
-        late, released = waits[0].timed_out or (futile and not generation.over), waits[0].released
+            wait = self._completion = Completion(meeting, COMPLETE_S, self._timeout_s)
+        futile = wait.is_futile(connected=self._node.engine.connected)
+        late, released = wait.timed_out or (futile and not generation.over), wait.released
         if released or late or not self._pool.silent(Did.EXIT):
             self._completed, self._went_ahead = True, not released
             if late:
@@ -547,28 +559,16 @@ class Supervisor:
             deadline += max(0.0, time.monotonic() - now - CHECK_S)
 
     def _check(self) -> None:
-        pool, now = self._pool, time.monotonic()
         if self._closed:
             raise ClosedError
-        if found := pool.first(Did.FAIL):
-            raise FailedError(f"{found[0]} failed: {found[1].text}")
-        if found := pool.first(Did.DETACH):
-            if self._join.stage is not None:
-                raise RestartError(f"{found[0]} left the loop between two worlds")
-            pool.order(Do.FINISH)
-            raise DetachedError(found[1].text)
-        if self._between_worlds and (found := pool.first(Did.EXIT)):
-            raise FailedError(f"{found[0]} left the loop before the others")
-        if gone := next((w for w in pool.workers if w.gone and Did.EXIT not in w.said), None):
-            raise FailedError(f"{gone} has died")
-        if found := pool.first(Did.GIVE_UP):
-            raise RestartError(found[1].text)
+        is_joining = self._join.stage is not None
+        check_workers(self._pool, is_joining=is_joining, between_worlds=self._between_worlds)
         if self._join.needs_restart:
             raise RestartError(
                 "a node of the new generation is not known to be elastic. If its script uses "
                 "elastic() under another command, start it with --rdzv-conf=elastic=yes"
             )
-        self._check_deadlines(now)
+        self._check_deadlines(time.monotonic())
 
     def _check_deadlines(self, now: float) -> None:
         bounds = Limit(self._timeout_s, "pause_timeout"), Limit(self._patience_s, "join_timeout")

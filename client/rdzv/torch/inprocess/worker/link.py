@@ -214,6 +214,10 @@ class Link:
         return self._interrupted or self._passed_on
 
     @property
+    def got_signal(self) -> bool:
+        return self.signalled or self.asked_to_stop
+
+    @property
     def ranks_of_node(self) -> range:
         first = int(os.environ["RANK"]) - self.local_rank
         return range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))

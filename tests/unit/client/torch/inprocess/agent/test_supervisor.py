@@ -514,6 +514,20 @@ def test_workers_that_left_the_loop_alone_get_no_free_restart_for_the_failure_th
     assert killed
 
 
+@pytest.mark.parametrize("other", [Did.COMPLETE, Did.EXIT, Did.BREAK])
+@pytest.mark.parametrize("cause", ["", "it got a signal"])
+def test_workers_that_exit_with_0_on_a_signal_have_finished_only_if_the_others_do(
+    cluster: Cluster, cause: str, other: Did
+) -> None:
+    stays, stops = pair(cluster)
+    stops.say(Did.EXIT, cause)
+    stops.gets(Do.FINISH)
+    stays.say(other)
+    if other is Did.BREAK:
+        stays.shuts()
+    assert stops.supervisor.has_stopped_alone() == (bool(cause) and other is Did.BREAK)
+
+
 def test_workers_that_are_still_connecting_leave_a_store_that_has_ended(cluster: Cluster) -> None:
     hosts = a, b = pair(cluster)
     a.say(Did.BREAK)
