@@ -24,7 +24,7 @@ ANSWER_S = 1.0
 """A refusal takes one round trip. Silence alone shows nothing: a NAT may drop its own side."""
 
 SILENT_S = 0.5
-"""An address that has accepted a connection before is gone if it does not answer in this time."""
+"""A proxy that has accepted a connection before is gone if it does not answer in this time."""
 
 HOLD_S = 4.0
 """A proxy that cannot reach the server closes the connection, HAProxy after 3 s. The server itself
@@ -44,7 +44,7 @@ class OwnAddress:
         self._holds = False
         """It has once kept a silent connection, so a hang-up means something."""
         self._answered: set[object] = set()
-        """These addresses have once accepted a connection, so their silence means something."""
+        """These have once accepted a connection. Silence at a name with one of them counts."""
         self._trial_at = -math.inf
         self._lookup = SingleFlight[None]("rdzv-own-address")  # Without DNS, it takes 30 s.
         self._found: list[Any] = []
@@ -85,29 +85,24 @@ class OwnAddress:
             await self._lookup.run(look_up)
         else:
             await self._lookup.refresh(look_up, CHECK_S)
-        loop = asyncio.get_running_loop()
-        for family, kind, _, _, to in self._found:
-            with socket.socket(family, kind) as sock:
-                sock.setblocking(False)
-                try:
-                    if not await self._connects(sock, to):
-                        continue
-                    if hold and not await loop.sock_recv(sock, 1):
-                        continue
-                except ConnectionError:
-                    continue
-                return False
-        return True
+        is_known = any(to in self._answered for *_, to in self._found)
+        attempts = (
+            self._is_dead(family, to, hold=hold, is_known=is_known)
+            for family, *_, to in self._found
+        )
+        return all(one is True for one in await asyncio.gather(*attempts, return_exceptions=True))
 
-    async def _connects(self, sock: socket.socket, to: Any) -> bool:
+    async def _is_dead(self, family: int, to: Any, *, hold: bool, is_known: bool) -> bool:
         """A proxy's pod or machine may vanish just after the proxy has closed its connections."""
-        attempt = asyncio.get_running_loop().sock_connect(sock, to)
-        if to not in self._answered:
-            await attempt
+        loop = asyncio.get_running_loop()
+        with socket.socket(family, socket.SOCK_STREAM) as sock:
+            sock.setblocking(False)
+            try:
+                await asyncio.wait_for(loop.sock_connect(sock, to), SILENT_S if is_known else None)
+            except (OSError, asyncio.TimeoutError) as error:
+                return is_known or isinstance(error, ConnectionError)
             self._answered.add(to)
-            return True
-        try:
-            await asyncio.wait_for(attempt, SILENT_S)
-        except (OSError, asyncio.TimeoutError):
-            return False
-        return True
+            try:
+                return hold and not await loop.sock_recv(sock, 1)
+            except ConnectionError:
+                return True

@@ -289,7 +289,7 @@ def hurry_absent(tables: Tables, run: Run) -> None:
     sessions = [one for one in tables.sessions.values() if one.run_id == run.id]
     for session in sessions:  # These come first, because many such losses extend all waits.
         if (connection := session.connection) is not None and connection.is_cut:
-            connection_lost(tables, connection, "it did not read")
+            connection_lost(tables, connection, "it did not read, or it hung up")
             tables.close(connection)
     for session in sessions:
         if not session.suspect:

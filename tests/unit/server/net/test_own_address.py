@@ -55,22 +55,26 @@ async def test_a_failed_lookup_neither_counts_as_reaching_nor_hides_a_refusal(
     assert await own.refuses("proxy:1")
 
 
+@pytest.mark.parametrize("hosts", [1, 3])
 @pytest.mark.parametrize("has_answered", [False, True])
 @pytest.mark.parametrize("is_silent", [False, True], ids=["no route", "silent"])
 async def test_an_address_that_vanishes_counts_only_if_it_has_answered_before(
-    monkeypatch: pytest.MonkeyPatch, has_answered: bool, is_silent: bool
+    monkeypatch: pytest.MonkeyPatch, has_answered: bool, is_silent: bool, hosts: int
 ) -> None:
     async def vanished(*_: object) -> None:
         if is_silent:
             await asyncio.Event().wait()
         raise OSError(errno.EHOSTUNREACH, "No route to host")
 
-    own, loop = own_address.OwnAddress(), Mock(sock_connect=AsyncMock())
-    names = {"wait_for": asyncio.wait_for, "TimeoutError": asyncio.TimeoutError}
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (f"10.0.0.{n}", 1)) for n in range(hosts)]
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(return_value=found))
+    only_the_first = AsyncMock(side_effect=[None, *[OSError(errno.ENETUNREACH, "")] * hosts])
+    own, loop = own_address.OwnAddress(), Mock(sock_connect=only_the_first)
+    names = {name: getattr(asyncio, name) for name in ("wait_for", "gather", "TimeoutError")}
     monkeypatch.setattr(own_address, "asyncio", Mock(get_running_loop=lambda: loop, **names))
     monkeypatch.setattr(own_address, "ANSWER_S", 30 if has_answered else 0.05)
     monkeypatch.setattr(own_address, "SILENT_S", 0.01)
     if has_answered:
-        await own.try_reaching("127.0.0.1:1")
+        await own.try_reaching("proxy:1")
     loop.sock_connect = vanished
-    assert await own.refuses("127.0.0.1:1") is has_answered
+    assert await own.refuses("proxy:1") is has_answered

@@ -213,8 +213,10 @@ class Link:
         """True if a signal other than SIGTERM may have made the script end its steps."""
         return self._interrupted or self._passed_on
 
-    @property
     def got_signal(self) -> bool:
+        """The script may act on a signal before this link's thread has read of it."""
+        if not self.closed:
+            self.read_signals()
         return self.signalled or self.asked_to_stop
 
     @property
