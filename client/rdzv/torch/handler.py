@@ -511,10 +511,12 @@ class RdzvHandler(RendezvousHandler):
                 "that loop even if nothing is left to train, and not leave it with return, break "
                 "or sys.exit(0). A shell around it must pass its exit code on"
             )
-        if self._supervisor is not None and self._supervisor.has_stopped_alone():
-            why = "a worker got a signal and exited with 0, but the other nodes had not finished"
+        if self._supervisor is not None and (cause := self._supervisor.stopped_alone()):
+            why = f"{cause}, but the other nodes had not finished"
             self._end("drained", why, None, self._settings.close_timeout_s)
-            log.error("rdzv[%s] this node has left the job: %s. Start it again", self._run, why)
+            log.error(
+                "rdzv[%s] this node has left the job, and can be replaced: %s", self._run, why
+            )
             raise SystemExit(1)
         self._finished = True
         timeout_s = self._client._finish_timeout_s

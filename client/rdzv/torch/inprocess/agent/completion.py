@@ -4,9 +4,21 @@ import time
 from collections.abc import Callable
 
 from rdzv.engine.latch import Latch
+from rdzv.torch.inprocess.agent.pool import Pool
+from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.patience import CHECK_S
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+
+
+def doubt_about_exit(pool: Pool) -> str:
+    """Return a reason to doubt that the workers' exit with 0 is the end of the training, if any."""
+    exits = [worker.said[Did.EXIT] for worker in pool.workers if Did.EXIT in worker.said]
+    if any(one.text for one in exits):
+        return "a worker got a signal and exited with 0"
+    if exits and pool.world > 0 and not pool.is_proven:
+        return "a worker exited with 0 within its first steps, perhaps for lack of data"
+    return ""
 
 
 class Completion:

@@ -146,10 +146,6 @@ class Pool:
         has_completed = self.has_stepped and self.first(Did.COMPLETE) is not None
         return has_completed or any(worker.is_proven for worker in self.workers)
 
-    @property
-    def has_exited_on_signal(self) -> bool:
-        return any(w.said[Did.EXIT].text for w in self.workers if Did.EXIT in w.said)
-
     def first(self, *kinds: Did) -> tuple[LocalWorker, Update] | None:
         """Return a worker that has sent one of these updates."""
         found = ((w, w.said[kind]) for kind in kinds for w in self.workers if kind in w.said)

@@ -15,7 +15,7 @@ from rdzv.blocking import Generation
 from rdzv.engine.background import LazyThread
 from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.agent.absence import NO_CLEANUP, Absence, has_other_survivors
-from rdzv.torch.inprocess.agent.completion import Completion
+from rdzv.torch.inprocess.agent.completion import Completion, doubt_about_exit
 from rdzv.torch.inprocess.agent.departure import Departure
 from rdzv.torch.inprocess.agent.endings import (
     ClosedError,
@@ -188,10 +188,10 @@ class Supervisor:
             return math.inf
         return min(time.monotonic(), math.inf if self._pool.has_stepped else earlier)
 
-    def has_stopped_alone(self) -> bool:
-        """If the workers have exited with 0 on a signal, wait to see whether the others do too."""
-        wait = self._completion if self._pool.has_exited_on_signal else None
-        return wait is not None and wait.breaks(lambda: self._node.engine.connected)
+    def stopped_alone(self) -> str:
+        """Wait for the others if an exit with 0 is doubtful. Return why it was no finish."""
+        wait, doubt = self._completion, doubt_about_exit(self._pool)
+        return doubt if wait and doubt and wait.breaks(lambda: self._node.engine.connected) else ""
 
     def close(self, *, outlast: bool = False) -> None:
         if outlast:

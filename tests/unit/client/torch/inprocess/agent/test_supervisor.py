@@ -20,7 +20,7 @@ from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.agent.shapes import PAUSE_KEY, STATE_KEY, NodeShape, ranks_of
 from rdzv.torch.inprocess.agent.supervisor import Supervisor
 from rdzv.torch.inprocess.channel import Did, Do, new_socket
-from rdzv.torch.inprocess.patience import LEAVING_S, RETRY_DELAYS_S
+from rdzv.torch.inprocess.patience import LEAVING_S, PROGRESS_STEPS, RETRY_DELAYS_S
 from rdzv.torch.node import Node
 from rdzv_proto.limits import REJOIN_S
 from tests.kit.cluster import Cluster
@@ -515,17 +515,19 @@ def test_workers_that_left_the_loop_alone_get_no_free_restart_for_the_failure_th
 
 
 @pytest.mark.parametrize("other", [Did.COMPLETE, Did.EXIT, Did.BREAK])
-@pytest.mark.parametrize("cause", ["", "it got a signal"])
-def test_workers_that_exit_with_0_on_a_signal_have_finished_only_if_the_others_do(
-    cluster: Cluster, cause: str, other: Did
+@pytest.mark.parametrize("doubt", ["", "signal", "first steps"])
+def test_a_doubtful_exit_with_0_is_a_finish_only_if_the_others_complete_the_loop(
+    cluster: Cluster, doubt: str, other: Did
 ) -> None:
     stays, stops = pair(cluster)
-    stops.say(Did.EXIT, cause)
+    stops.say(Did.PROGRESS, steps=None if doubt == "first steps" else PROGRESS_STEPS)
+    stops.say(Did.EXIT, "it got a signal" if doubt == "signal" else "")
     stops.gets(Do.FINISH)
     stays.say(other)
     if other is Did.BREAK:
         stays.shuts()
-    assert stops.supervisor.has_stopped_alone() == (bool(cause) and other is Did.BREAK)
+    cause = stops.supervisor.stopped_alone()
+    assert doubt in cause if doubt and other is Did.BREAK else not cause
 
 
 def test_workers_that_are_still_connecting_leave_a_store_that_has_ended(cluster: Cluster) -> None:
