@@ -17,7 +17,7 @@ SCRIPT_BYTES_MAX = 1024 * 1024
 _CALLS_ELASTIC = re.compile(rb"(?m)^[^#\n]*\belastic\(")
 
 _NAMES_PYTHON = re.compile(
-    r"(?<![\w./-])(?:([\w./-]+\.py)\b|(?:-u?m|--module)[ \t]+(?!\d)([\w.]+))"
+    r"(?<![\w./-])(?:([\w./-]+\.py)\b|(?:-u?m|--module)[ \t]+(?!\d|unlimited\b)([\w.]+))"
 )
 
 _COMMENT = re.compile(r"(?<!\S)#")

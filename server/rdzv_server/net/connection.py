@@ -172,7 +172,10 @@ class Connection(FrameStream):
             self._pace.later(PAUSE_S, self.resume)
             self._host.handle(events.PeerActive(self.conn))
         else:
+            had_session = self._accepted
             super().resume()
+            if self._paused and not had_session:
+                self.note_old_input()
             if not self._accepted and (self._opening_frames or not self._paused):
                 self._host.admission.queued(self, False)
             self._recount_input()

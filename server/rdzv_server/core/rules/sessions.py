@@ -504,6 +504,7 @@ def _spare_if_cut_with_others(tables: Tables, session: Session) -> None:
     """A burst may lack its first nodes, and has no other clients. These get the same time."""
     if (dropped_at := session.dropped_at) is None or session.recover_until > dropped_at:
         return
+    _detect_common_fault(tables)  # Other connections may have turned out to have a queue since.
     run = tables.runs.get(session.run_id)
     if session.member is not None:
         cut = run is not None and run.disconnects.follows(dropped_at)

@@ -203,7 +203,7 @@ def test_the_text_of_a_script_or_module_is_read_and_a_missing_one_is_named(
         ("python -m train", "bin/run.sh", True),
         ("python -um train", "bin/run.sh", True),
         ("echo $#; python train.py  # see plain.py", "bin/run.sh", True),
-        ("free -m\nmkdir -m 755 logs\npython train.py", "bin/run.sh", True),
+        ("free -m\nmkdir -m 755 logs\nulimit -m unlimited\npython train.py", "bin/run.sh", True),
         ('cd "$(dirname "$0")"; python beside.py', "bin/run.sh", True),
         ('python "$HERE/beside.py"', "bin/run.sh", True),
         ('python "${HERE}"/../train.py', "bin/run.sh", True),

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from rdzv_proto import codec
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
@@ -317,6 +318,18 @@ async def test_b32_a_queue_is_known_before_the_server_first_returns_to_it(
     for _ in range(3):
         node.send(msg.KvAdd(key="n", delta=1))
     await until(lambda: noted.called)
+
+
+async def test_b32_a_queue_behind_a_hello_that_has_waited_is_known_at_once(rig: Rig) -> None:
+    hellos, own = (rig.server.pace.share(run) for run in (pacing.NO_RUN, "r"))
+    hellos.rests_until = own.rests_until = math.inf
+    frames = [codec.encode(1, hello_of("a")), codec.encode(2, msg.Heartbeat())]
+    await rig.connect(PREAMBLE + b"".join(frames))
+    await until(lambda: any(end._paused for end in rig.server._connections.values()))
+    hellos.rests_until = -math.inf
+    await until(lambda: rig.server.tables.sessions)
+    (session,) = rig.server.tables.sessions.values()
+    assert session.is_queued
 
 
 async def test_b32_a_closed_socket_is_known_before_its_run_has_its_turn(

@@ -390,6 +390,17 @@ def test_b32_connections_whose_end_waits_behind_requests_do_not_hide_a_fault(
     assert (lab.run("x").live is not None) == (queue in ("waits", "waits long"))
 
 
+def test_b32_a_queue_that_shows_just_after_a_fault_does_not_hide_it(lab: Lab) -> None:
+    nodes = [node for run in "xy" for node in lab.world(*"ab", run=run)]
+    others = lab.world(*"stuv", run="neighbour")
+    for node in nodes:
+        node.lose()
+    for node in others:
+        lab.core.note_old_input(node.wire.conn, 0.0)
+    lab.advance(3)
+    assert all(lab.run(run).live is not None for run in "xy")
+
+
 @pytest.mark.parametrize("closes_last", [False, True])
 def test_b32_disconnects_that_wait_for_their_turn_do_not_hide_a_fault(
     lab: Lab, closes_last: bool
