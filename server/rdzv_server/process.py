@@ -298,7 +298,7 @@ class Term:
                 await own.try_reaching(cluster.address)
             elif not silence.deserted(server.tables):
                 await own.try_holding(cluster.address)
-            elif await _is_cut_off(server, own, cluster.address):
+            elif await _is_cut_off(server, own, cluster.address, tls=bool(self._config.tls_cert)):
                 suspect = f"why {cluster.address} (--advertise) refuses connections or is gone"
                 self._step_down(server.tables, lead, suspect)
             pause_s = CHECK_S if own.reached else RETRY_S
@@ -491,11 +491,11 @@ def _exit_now() -> None:
     signal.raise_signal(signal.SIGTERM)
 
 
-async def _is_cut_off(server: Server, own: OwnAddress, address: str) -> bool:
-    """In a flood, the server itself hangs up early, so only a failure to connect counts then."""
+async def _is_cut_off(server: Server, own: OwnAddress, address: str, *, tls: bool) -> bool:
+    """In a flood, the server itself hangs up early, so a hang-up needs a second look then."""
     admission = server.admission
     before = admission.evicted, admission.turned_away
     refused = await own.refuses(address)
     if refused and before != (admission.evicted, admission.turned_away):
-        refused = await own.refuses_to_connect(address)
+        refused = await own.refuses_to_answer(address, tls=tls)
     return refused and silence.none_connected(server.tables)

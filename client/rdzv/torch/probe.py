@@ -28,6 +28,7 @@ from rdzv.engine.background import LazyThread
 from rdzv.engine.engine import Engine
 from rdzv.engine.latch import Latch
 from rdzv.torch import workers
+from rdzv_proto import tcpstore
 from rdzv_proto.messages import (
     Address,
     AnyReply,
@@ -68,6 +69,13 @@ END_S = 0.5
 
 REPEATED = 2
 """Only repeated failures are reported, because a route may just be coming up."""
+
+TURNED_AWAY = (
+    "it closes the connection; a server with tokens does that if the store's ports do not pass "
+    "the same proxy or NAT as its main port"
+)
+
+_PING = tcpstore.HELLO + bytes([tcpstore.Ping.op]) + bytes(4)
 
 
 @dataclass(frozen=True)
@@ -223,7 +231,7 @@ class Probe:
 
     def _probed(self, wake: socket.socket) -> bool:
         """Try to connect once, and report the result if it has changed. Return True on success."""
-        outcome = attempt(self._master, wake)
+        outcome = attempt(self._master, wake, ping=bool(self._generation.store_port))
         if outcome is None:
             return False
         if self._generation.store_port:
@@ -286,8 +294,11 @@ def _wake(sock: socket.socket) -> None:
         sock.send(b"\0")
 
 
-def attempt(master: Endpoint, wake: socket.socket) -> Outcome | None:
-    """Try each address of the host once. Return None as soon as `wake` becomes readable."""
+def attempt(master: Endpoint, wake: socket.socket, *, ping: bool = False) -> Outcome | None:
+    """Try each address of the host once. Return None as soon as `wake` becomes readable.
+
+    With `ping`, a store that accepts the connection and closes it counts as a failure.
+    """
     try:
         found = socket.getaddrinfo(master.host, master.port, type=socket.SOCK_STREAM)
     except OSError as error:
@@ -297,6 +308,8 @@ def attempt(master: Endpoint, wake: socket.socket) -> Outcome | None:
         try:
             with socket.socket(family, kind, proto) as sock:
                 tried = _connected(sock, address, ATTEMPT_S / len(found), wake)
+                if ping and tried == Outcome():
+                    tried = _pinged(sock, wake)
         except OSError as error:
             tried = Outcome(transport.reason(error))
         if tried is None or not tried.error:
@@ -312,10 +325,7 @@ def _connected(
     sock.setblocking(False)
     code = sock.connect_ex(address)
     if code == errno.EINPROGRESS:
-        with selectors.DefaultSelector() as selector:
-            selector.register(sock, selectors.EVENT_WRITE)
-            selector.register(wake, selectors.EVENT_READ)
-            ready = [key.fileobj for key, _ in selector.select(timeout_s)]
+        ready = _await(sock, selectors.EVENT_WRITE, timeout_s, wake)
         if wake in ready:
             return None
         if not ready:
@@ -326,3 +336,22 @@ def _connected(
     if code:
         return Outcome("timed out" if code == errno.ETIMEDOUT else os.strerror(code))
     return Outcome()
+
+
+def _pinged(sock: socket.socket, wake: socket.socket) -> Outcome | None:
+    """Silence shows nothing, because the server may be busy."""
+    with contextlib.suppress(ConnectionError):
+        sock.send(_PING)
+        ready = _await(sock, selectors.EVENT_READ, ATTEMPT_S, wake)
+        if wake in ready:
+            return None
+        if not ready or sock.recv(len(_PING)):
+            return Outcome()
+    return Outcome(TURNED_AWAY)
+
+
+def _await(sock: socket.socket, event: int, timeout_s: float, wake: socket.socket) -> list[object]:
+    with selectors.DefaultSelector() as selector:
+        selector.register(sock, event)
+        selector.register(wake, selectors.EVENT_READ)
+        return [key.fileobj for key, _ in selector.select(timeout_s)]

@@ -6,8 +6,10 @@ this machine, or a NAT may forward the port only for others.
 """
 
 import asyncio
+import contextlib
 import math
 import socket
+import ssl
 import time
 from functools import partial
 from typing import Any
@@ -34,6 +36,19 @@ waits 5 s for a hello.
 TRIAL_S = 60.0
 """A proxy may begin to forward late. One that drops silent connections is asked only this often."""
 
+_REQUEST = b"GET / HTTP/1.0\r\n\r\n"
+"""The server answers this without a token."""
+
+
+def _client_hello() -> bytes:
+    """Any answer to it will do, so the handshake is never completed."""
+    output = ssl.MemoryBIO()
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname = False
+    with contextlib.suppress(ssl.SSLWantReadError):
+        client.wrap_bio(ssl.MemoryBIO(), output).do_handshake()
+    return output.read()
+
 
 class OwnAddress:
     """Remembers how the address has behaved, over all terms of this server."""
@@ -56,30 +71,31 @@ class OwnAddress:
 
     async def refuses(self, address: str) -> bool:
         """Return True if every address behind HOST:PORT turns a connection away, or is gone."""
-        return await self._refuses(address, hold=self._holds)
+        return await self._refuses(address, b"" if self._holds else None)
 
-    async def refuses_to_connect(self, address: str) -> bool:
-        """As `refuses`, but a later hang-up does not count."""
-        return await self._refuses(address, hold=False)
+    async def refuses_to_answer(self, address: str, *, tls: bool) -> bool:
+        """As `refuses`, but speak first. In a flood, the server closes silent connections."""
+        return await self._refuses(address, _client_hello() if tls else _REQUEST)
 
     async def try_holding(self, address: str) -> None:
         """Find out whether it keeps a silent connection. A proxy that dies ends this at once."""
         if not self._holds and time.monotonic() >= self._trial_at:
             self._trial_at = time.monotonic() + TRIAL_S
-            self._holds = not await self._refuses(address, hold=True)
+            self._holds = not await self._refuses(address, b"")
 
-    async def _refuses(self, address: str, *, hold: bool) -> bool:
+    async def _refuses(self, address: str, opening: bytes | None) -> bool:
+        """With an `opening`, which may be empty, send it and wait for a hang-up."""
         host, _, port = address.rpartition(":")
         try:
-            attempt = self._all_refuse(host.strip("[]"), int(port), hold=hold)
-            return await asyncio.wait_for(attempt, HOLD_S if hold else ANSWER_S)
+            attempt = self._all_refuse(host.strip("[]"), int(port), opening)
+            return await asyncio.wait_for(attempt, ANSWER_S if opening is None else HOLD_S)
         except (OSError, ValueError, asyncio.TimeoutError):
             return False
 
     def _look_up(self, host: str, port: int) -> None:
         self._found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
 
-    async def _all_refuse(self, host: str, port: int, *, hold: bool) -> bool:
+    async def _all_refuse(self, host: str, port: int, opening: bytes | None) -> bool:
         look_up = partial(self._look_up, host, port)
         if not self._found:
             await self._lookup.run(look_up)
@@ -87,12 +103,13 @@ class OwnAddress:
             await self._lookup.refresh(look_up, CHECK_S)
         is_known = any(to in self._answered for *_, to in self._found)
         attempts = (
-            self._is_dead(family, to, hold=hold, is_known=is_known)
-            for family, *_, to in self._found
+            self._is_dead(family, to, opening, is_known=is_known) for family, *_, to in self._found
         )
         return all(one is True for one in await asyncio.gather(*attempts, return_exceptions=True))
 
-    async def _is_dead(self, family: int, to: Any, *, hold: bool, is_known: bool) -> bool:
+    async def _is_dead(
+        self, family: int, to: Any, opening: bytes | None, *, is_known: bool
+    ) -> bool:
         """A proxy's pod or machine may vanish just after the proxy has closed its connections."""
         loop = asyncio.get_running_loop()
         with socket.socket(family, socket.SOCK_STREAM) as sock:
@@ -102,7 +119,10 @@ class OwnAddress:
             except (OSError, asyncio.TimeoutError) as error:
                 return is_known or isinstance(error, ConnectionError)
             self._answered.add(to)
+            if opening is None:
+                return False
             try:
-                return hold and not await loop.sock_recv(sock, 1)
+                await loop.sock_sendall(sock, opening)
+                return not await loop.sock_recv(sock, 1)
             except ConnectionError:
                 return True

@@ -43,9 +43,9 @@ async def test_a_deposed_leader_tells_systemd_and_pings_its_watchdog_before_etcd
 
 
 @pytest.mark.parametrize("meanwhile", ["a tool", "an expiry", "an eviction", "a node"])
-@pytest.mark.parametrize("connects", [True, False])
+@pytest.mark.parametrize("answers", [True, False])
 async def test_a_hang_up_of_the_own_address_counts_unless_a_flood_or_a_node_came(
-    meanwhile: str, connects: bool
+    meanwhile: str, answers: bool
 ) -> None:
     lab, admission = Lab(), Admission(100)
     (node,) = lab.world("a")
@@ -62,9 +62,9 @@ async def test_a_hang_up_of_the_own_address_counts_unless_a_flood_or_a_node_came
         return True
 
     server = Mock(admission=admission, tables=lab.core.tables)
-    own = Mock(refuses=refuses, refuses_to_connect=AsyncMock(return_value=not connects))
-    counts = meanwhile in ("a tool", "an expiry") or (meanwhile == "an eviction" and not connects)
-    assert await _is_cut_off(server, own, "proxy:1") is counts
+    own = Mock(refuses=refuses, refuses_to_answer=AsyncMock(return_value=not answers))
+    counts = meanwhile in ("a tool", "an expiry") or (meanwhile == "an eviction" and not answers)
+    assert await _is_cut_off(server, own, "proxy:1", tls=False) is counts
 
 
 BETWEEN_TERMS = """

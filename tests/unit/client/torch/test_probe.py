@@ -21,6 +21,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from tests.kit.wait import stays, until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
+from tests.unit.proto.tcpstore_bytes import HELLO, ping
 
 REACHED, REFUSED = Outcome(), Outcome("connection refused", refused=True)
 TIMEOUT = Outcome("timed out")
@@ -220,6 +221,25 @@ def test_a_refusal_by_the_servers_store_is_a_fault_of_the_network_and_not_of_the
     assert (report.error, report.refused) == ("connection refused", False)
     assert "--store-ports" in caplog.text
     assert "--local-addr" not in caplog.text
+
+
+@pytest.mark.usefixtures("quick")
+@pytest.mark.parametrize("answers", [False, True])
+def test_the_servers_store_counts_as_reached_only_if_it_does_not_hang_up(
+    monkeypatch: pytest.MonkeyPatch, server: FakeServer, client: Client, start: Start, answers: bool
+) -> None:
+    monkeypatch.setattr(probe, "ATTEMPT_S", PATIENCE_S)
+    with socket.create_server(("127.0.0.1", 0)) as store:
+        generation, port = client.join(), store.getsockname()[1]
+        monkeypatch.setattr(generation, "store_port", port)
+        monkeypatch.setattr(client, "join", lambda: generation)
+        start(Endpoint("127.0.0.1", port))
+        for _ in range(1 if answers else probe.REPEATED):
+            with store.accept()[0] as accepted:
+                if answers:
+                    assert accepted.recv(100) == HELLO + ping(0)
+                    accepted.send(bytes(4))
+        assert server.wait_for(msg.MasterProbe).error == ("" if answers else probe.TURNED_AWAY)
 
 
 @pytest.mark.usefixtures("quick")

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from rdzv_proto.framing import Opening, sniff
 from rdzv_server.net import own_address
 
 
@@ -78,3 +79,19 @@ async def test_an_address_that_vanishes_counts_only_if_it_has_answered_before(
         await own.try_reaching("proxy:1")
     loop.sock_connect = vanished
     assert await own.refuses("proxy:1") is has_answered
+
+
+@pytest.mark.parametrize("tls", [False, True])
+@pytest.mark.parametrize("forwards", [False, True])
+async def test_an_answer_tells_a_flooded_server_from_a_proxy_that_hangs_up(
+    tls: bool, forwards: bool
+) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        opening = sniff(await reader.read(4096))
+        if forwards and opening is (Opening.TLS if tls else Opening.HTTP):
+            writer.write(b"an answer")
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
+        address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        assert await own_address.OwnAddress().refuses_to_answer(address, tls=tls) is not forwards
