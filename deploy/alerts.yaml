@@ -124,7 +124,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: All nodes of the server {{ $labels.instance }} have fallen silent at once.
-          description: Check its network, its firewall, and whether it refuses the nodes' tokens.
+          description: Check its proxy, network and firewall, and whether it refuses their tokens.
       - alert: RdzvRefusesAll
         # Refused nodes try for 5 minutes, so there is little time.
         # A load balancer's health checks fail the handshake too, but far less often.

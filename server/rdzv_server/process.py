@@ -280,7 +280,7 @@ class Term:
         process, now = self._process, time.monotonic()
         recent = [at for at in process.stepped_down_at if at > now - 3600]
         why = f"no node reaches it; check {suspect}"
-        if lead.over.is_set():
+        if lead.over.is_set() or tables.read_only:  # An etcd that is full elects nobody.
             return
         if len(recent) < STEP_DOWNS_PER_HOUR or silence.has_served(tables):
             process.stepped_down_at = [*recent, now]

@@ -109,3 +109,10 @@ async def test_used_up_step_downs_do_not_hold_a_leader_that_has_served_nodes(
         term._step_down(lab.core.tables, lead, "its network")
     assert lead.stepped_down == steps_down
     assert capsys.readouterr().err.count("event=stays_leader") == (not steps_down)
+
+
+@pytest.mark.parametrize("read_only", ["", "etcd is full"])
+async def test_a_leader_that_cannot_store_its_state_does_not_step_down(read_only: str) -> None:
+    term, lead = Mock(_process=Mock(stepped_down_at=[])), Lead()
+    Term._step_down(term, Mock(read_only=read_only), lead, "its proxy")
+    assert lead.stepped_down == (not read_only)
