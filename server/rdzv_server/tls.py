@@ -16,6 +16,9 @@ TLS_HEADER_BYTES = 5
 RECORD_BYTES_MAX = 1 << 14
 """A record holds at most this much data, so a larger read only allocates more."""
 
+_PROXY_HEADERS = (b"PROXY", b"\r\n\r\n\0")
+"""The two versions of the PROXY protocol begin like this."""
+
 RECORD_TYPES = range(20, 25)
 """Any other first byte is not TLS, and the length behind it would mean nothing."""
 
@@ -150,6 +153,8 @@ class TlsConnection(ssl.SSLObject):
             self._header += part
             if len(self._header) < TLS_HEADER_BYTES:
                 return
+            if self._header in _PROXY_HEADERS:
+                raise _refusal("PROXY_HEADER_BEFORE_TLS", "turn off the proxy's send-proxy")
             if self._header[0] not in RECORD_TYPES:
                 raise _refusal("CLIENT_WITHOUT_TLS", "the client does not speak TLS")
             self._body_bytes_left = int.from_bytes(self._header[3:], "big")

@@ -411,11 +411,19 @@ def test_t4_other_kinds_of_names_do_not_hide_the_common_name() -> None:
     assert tls.peer_names(end) == ("n3",)
 
 
-def test_a_client_without_tls_is_named_as_that(files: Files) -> None:
+@pytest.mark.parametrize(
+    ("sent", "words"),
+    [
+        (PREAMBLE, "does not speak TLS"),
+        (b"PROXY TCP4 ", "send-proxy"),
+        (b"\r\n\r\n\0\r\nQUIT\n", "send-proxy"),
+    ],
+)
+def test_a_client_without_tls_is_named_as_that(files: Files, sent: bytes, words: str) -> None:
     server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
     incoming = ssl.MemoryBIO()
-    incoming.write(PREAMBLE)
-    with pytest.raises(ssl.SSLError, match="does not speak TLS"):
+    incoming.write(sent)
+    with pytest.raises(ssl.SSLError, match=words):
         server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
 
 
