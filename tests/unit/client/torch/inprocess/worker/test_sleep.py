@@ -1,5 +1,6 @@
 """Which sleeping threads count as stuck in gloo."""
 
+import itertools
 import math
 import sys
 import threading
@@ -46,8 +47,8 @@ def stuck_after(
         thread = threading.Thread(target=wait, args=(pair[0].barrier(),))
         thread.start()
         try:
-            sleep = Sleep(thread.ident or 0)
-            until(lambda: sleep.is_stuck(0) or sleep.is_stuck(1e6), TIMEOUT_S, "it sleeps")
+            sleep, clock = Sleep(thread.ident or 0), itertools.count(step=10**6)
+            until(lambda: sleep.is_stuck(next(clock)), TIMEOUT_S, "it sleeps")
             return patience_s(sys._current_frames()[thread.ident or 0])
         finally:
             pair[1].barrier().wait()
