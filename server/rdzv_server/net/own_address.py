@@ -81,7 +81,7 @@ class OwnAddress:
         """Find out whether it keeps a silent connection. A proxy that dies ends this at once."""
         if not self._holds and time.monotonic() >= self._trial_at:
             self._trial_at = time.monotonic() + TRIAL_S
-            self._holds = not await self._refuses(address, b"")
+            self._holds = not await self._refuses(address, b"") and bool(self._answered)
 
     async def _refuses(self, address: str, opening: bytes | None) -> bool:
         """With an `opening`, which may be empty, send it and wait for a hang-up."""

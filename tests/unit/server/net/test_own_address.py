@@ -81,6 +81,17 @@ async def test_an_address_that_vanishes_counts_only_if_it_has_answered_before(
     assert await own.refuses("proxy:1") is has_answered
 
 
+async def test_an_address_that_was_silent_at_first_is_tried_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(own_address, "TRIAL_S", 0.0)
+    own, is_dead = own_address.OwnAddress(), AsyncMock(side_effect=TimeoutError)
+    monkeypatch.setattr(own, "_is_dead", is_dead)
+    for _ in range(2):
+        await own.try_holding("127.0.0.1:1")
+    assert is_dead.call_count == 2
+
+
 @pytest.mark.parametrize("tls", [False, True])
 @pytest.mark.parametrize("forwards", [False, True])
 async def test_an_answer_tells_a_flooded_server_from_a_proxy_that_hangs_up(

@@ -11,8 +11,8 @@ import logging
 import math
 import os
 import time
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
 
 import msgspec
 import torch
@@ -54,37 +54,52 @@ class Rates:
 
     def __init__(self, parts: Parts, restored_from: str) -> None:
         self._parts, self._restored_from = parts, restored_from
-        self._unchecked: dict[str, list[float]] = {}
-        """This rank's rates, by the key that will have those of the running ranks."""
+        self._unchecked: dict[str, list[tuple[dict[str, Any], float]]] = {}
+        """This rank's groups and rates, by the key that will have the running ranks' rates."""
 
     def note_step(self, number: int) -> None:
         """Raise ValueError if this rank's rates differ from those of a rank that kept its state."""
-        if number > COMPARED_STEP + 1 or self._restored_from not in ("memory", "peer"):
+        if number <= COMPARED_STEP + 1:
+            self._check(number, self._parts.optimizers, "")
+
+    def note_later_step(self, number: int, optimizer: torch.optim.Optimizer) -> None:
+        """The second optimizer of an iteration may get its rate only just before its own step."""
+        if number <= COMPARED_STEP and optimizer in self._parts.optimizers:
+            self._check(number, [optimizer], f"/{self._parts.optimizers.index(optimizer)}")
+
+    def _check(self, number: int, optimizers: Iterable[torch.optim.Optimizer], which: str) -> None:
+        if self._restored_from not in ("memory", "peer"):
             return
         wait_s = 0.0 if self._unchecked else RATES_S  # They may never come.
         if number <= COMPARED_STEP:
-            key = (
-                f"rdzv/{'rates' if number == COMPARED_STEP else 'first-rates'}/{self._parts.shard}"
-            )
-            groups = (group for one in self._parts.optimizers for group in one.param_groups)
+            name = "rates" if number == COMPARED_STEP else "first-rates"
+            key = f"rdzv/{name}/{self._parts.shard}{which}"
+            groups = [group for one in optimizers for group in one.param_groups]
             own = [_number(group.get("lr")) for group in groups]
             if self._restored_from == "memory":
                 _ask_store(lambda store: store.set(key, msgspec.msgpack.encode(own)))
             else:
-                self._unchecked[key] = own
+                self._unchecked[key] = list(zip(groups, own, strict=True))
         for key in list(self._unchecked):
             if (theirs := _ask_store(functools.partial(_await_rates, key, wait_s))) is not None:
                 self._compare(self._unchecked.pop(key), theirs)
 
-    def _compare(self, ours: list[float], theirs: list[float]) -> None:
-        for own, other in zip(ours, theirs, strict=False):
-            if not math.isclose(own, other, rel_tol=TOLERANCE):
-                raise ValueError(
-                    f"this rank got the job's state, but has the learning rate {own!r} where "
-                    f"the running ranks have {other!r}, so their weights would drift apart. Give "
-                    "all nodes the same script and arguments, and do not build the schedule from "
-                    "WORLD_SIZE or the length of a loader: before the loop, a newcomer is alone"
-                )
+    def _compare(self, ours: list[tuple[dict[str, Any], float]], theirs: list[float]) -> None:
+        wrong = [
+            (group, own, other)
+            for (group, own), other in zip(ours, theirs, strict=False)
+            if not math.isclose(own, other, rel_tol=TOLERANCE)
+        ]
+        for group, _, other in wrong:  # A `finally` block may save them in the job's checkpoint.
+            group["lr"] = other
+        if wrong:
+            _, own, other = wrong[0]
+            raise ValueError(
+                f"this rank got the job's state, but has the learning rate {own!r} where "
+                f"the running ranks have {other!r}, so their weights would drift apart. Give "
+                "all nodes the same script and arguments, and do not build the schedule from "
+                "WORLD_SIZE or the length of a loader: before the loop, a newcomer is alone"
+            )
 
 
 class Seeds:

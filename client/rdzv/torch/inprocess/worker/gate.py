@@ -15,7 +15,7 @@ import logging
 import sys
 import traceback
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import Any
 
@@ -189,6 +189,8 @@ class StepGate:
         """The error of a check before a step. A script that skips bad batches may catch it."""
         self.on_iteration: Callable[[int], None] = lambda number: None
         """Gets the number of each iteration of this world, before its first step."""
+        self.on_later_step: Callable[[int, torch.optim.Optimizer], None] = lambda *_: None
+        """Gets that number before each further step of the iteration."""
 
     def check(self) -> None:
         """Raise WorldEnded, unless all collectives so far were whole."""
@@ -419,16 +421,17 @@ class StepGate:
 
     def _enter(self, optimizer: torch.optim.Optimizer, *, early: bool = False) -> None:
         """An `early` gate stands before a wrapper, whose work the GPU could not skip."""
-        if self._failed_check:
-            self._link.tell(Did.FAIL, self._failed_check)
-            exit_without_cleanup(f"its script has caught this and gone on: {self._failed_check}")
+        self.exit_if_swallowed(REFUSED_STEPS_MAX)
         self._on_device = False
         self._modes.note_start()
         try:
             if self._iterations.begins(optimizer):
                 self._begin_iteration(optimizer, can_skip=not early and _skips_on_device(optimizer))
-            elif self._flag is not None and self._mark.passed():
-                self.check()  # Optimizers that share one backward pass share one decision.
+            else:
+                if self._flag is not None and self._mark.passed():
+                    self.check()  # Optimizers that share one backward pass share one decision.
+                with self._noting_failure():
+                    self.on_later_step(self._link.stay.steps, optimizer)
         except WorldEnded:
             self._note_refusal(in_training=True)
             raise
@@ -455,7 +458,10 @@ class StepGate:
         self.exit_if_swallowed(REFUSED_STEPS_MAX)
 
     def exit_if_swallowed(self, refusals_max: int = 0) -> None:
-        """A script that swallows this exception would swallow any other too, and train nothing."""
+        """A script that swallows our exceptions would swallow any other too, and train nothing."""
+        if self._failed_check:
+            self._link.tell(Did.FAIL, self._failed_check)
+            exit_without_cleanup(f"its script has caught this and gone on: {self._failed_check}")
         if self._link.stay.refused_steps > refusals_max:
             exit_without_cleanup(
                 "its script swallows the exception that ends a world, so no optimizer.step() has "
@@ -463,16 +469,21 @@ class StepGate:
                 "world.check() first in that block"
             )
 
+    @contextlib.contextmanager
+    def _noting_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self._failed_check = describe(error)
+            raise
+
     def _begin_iteration(self, optimizer: torch.optim.Optimizer, *, can_skip: bool) -> None:
         if reason := self._link.begin_step():
             self.check()  # Once these gradients are whole, every rank has done the last step.
             raise WorldEnded(reason)
-        try:
+        with self._noting_failure():
             self._parts.gradients.check(self._parts.is_reduced)
             self.on_iteration(self._link.stay.steps)
-        except Exception as error:
-            self._failed_check = describe(error)
-            raise
         self._buffers.copy()
         flag = self._flag
         if self._shard_groups:

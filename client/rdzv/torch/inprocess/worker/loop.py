@@ -313,6 +313,7 @@ class _Trainer(Ordinary):
         if not self._stepped and dist.get_rank() == 0:
             checks.append(Schedule(parts))
         self._gate.on_iteration = functools.partial(self._check_step, parts, checks)
+        self._gate.on_later_step = rates.note_later_step
         self._restored_in, self._rebuilds = self._link.stay, rebuilt
         self._link.tell(Did.RESTORE, self._state.replicated_shard)
         run_deferred_handlers()

@@ -1,5 +1,6 @@
 """The comparison of learning rates and weights, and the store that it depends on."""
 
+import contextlib
 import logging
 import threading
 from collections.abc import Callable
@@ -192,6 +193,7 @@ def test_a_wrong_rate_is_found_before_it_is_applied(
     group["lr"], pair.store.check.side_effect = 100.0, is_late
     with pytest.raises(ValueError, match=r"rate 100\.0 where the running ranks have 0\.01"):
         new.note_step(wrong_at)
+    assert group["lr"] == 0.01
 
 
 def test_rates_that_come_too_late_are_compared_at_the_next_step(
@@ -204,3 +206,21 @@ def test_rates_that_come_too_late_are_compared_at_the_next_step(
     running.note_step(1)
     with pytest.raises(ValueError, match=r"rate 100\.0"):
         new.note_step(2)
+
+
+@pytest.mark.parametrize("rate", [0.01, 100.0])
+def test_the_rate_of_a_second_optimizer_is_compared_at_its_own_step(
+    monkeypatch: pytest.MonkeyPatch, rate: float
+) -> None:
+    def iterate(source: str, second_rate: float) -> None:
+        model = torch.nn.Linear(1, 1)
+        first, second = (torch.optim.SGD([one], lr=0.5) for one in model.parameters())
+        rates = drift.Rates(Parts((model, first, second)), source)
+        rates.note_step(1)
+        second.param_groups[0]["lr"] = second_rate
+        rates.note_later_step(1, second)
+
+    Pair(monkeypatch)
+    iterate("memory", 0.01)
+    with contextlib.nullcontext() if rate == 0.01 else pytest.raises(ValueError, match="100"):
+        iterate("peer", rate)

@@ -238,6 +238,8 @@ def test_a_script_that_catches_a_failed_check_makes_no_further_step(
     with pytest.raises(SystemExit, match=r"caught this and gone on: .*another rate"):
         train(one, str(goes_on_with))
     assert one.link.tell.call_args.args[0] is Did.FAIL
+    with pytest.raises(SystemExit, match="another rate"):  # The end of the block calls this.
+        one.gate.exit_if_swallowed()
 
 
 def test_a_block_that_ends_normally_after_one_refused_step_has_swallowed_it(
