@@ -165,7 +165,7 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
         _check_state_is_kept(run, _usable(policy, staying - away) if size else staying - away)
     if live is not None and not ask.force:
         # Without a spare, an earlier drain may come to rely on the next one.
-        due = [] if ranked else _spares_in_next_world(tables, run, policy, counted)
+        due = set(() if ranked else _spares_in_next_world(tables, run, policy, counted))
         spares = _spares_in_next_world(tables, run, policy, staying - away)
         _check_spares(run, [one for one in spares if one not in due])
     if not size:
