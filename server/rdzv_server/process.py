@@ -71,6 +71,11 @@ five minutes in which clients try to reconnect. A term that has served nodes may
 a tenant can use up these ten while the cluster is idle.
 """
 
+READ_ONLY_STAYS_S = 30.0
+"""A full etcd elects nobody, so a read-only leader outlasts a proxy's restart. Then it steps down,
+so that the standbys stop sending nodes to it. A reason that holds recurs within half of this time.
+"""
+
 ALERT_S = 180.0
 """A step-down shows in the metrics for this long. A term may be too short for the alert."""
 
@@ -159,6 +164,8 @@ class Term:
         self._server: Server | None = None
         self._redirector: Redirector | None = None
         self._metrics: Metrics | None = None
+        self._unreached_since = self._unreached_at = -math.inf
+        """The first and the latest time in a row at which it had a reason to step down."""
         self._stays_despite: set[str] = set()
         """It has logged that it no longer steps down for these reasons."""
         self._cluster = join_cluster(self._config, process.access.etcd, process.owed_leases)
@@ -280,7 +287,11 @@ class Term:
         process, now = self._process, time.monotonic()
         recent = [at for at in process.stepped_down_at if at > now - 3600]
         why = f"no node reaches it; check {suspect}"
-        if lead.over.is_set() or tables.read_only:  # An etcd that is full elects nobody.
+        if now > self._unreached_at + READ_ONLY_STAYS_S / 2:
+            self._unreached_since = now
+        self._unreached_at = now
+        is_early = now < self._unreached_since + READ_ONLY_STAYS_S
+        if lead.over.is_set() or (tables.read_only and is_early):
             return
         if len(recent) < STEP_DOWNS_PER_HOUR or silence.has_served(tables):
             process.stepped_down_at = [*recent, now]
@@ -292,13 +303,13 @@ class Term:
 
     async def _watch(self, server: Server, lead: Lead) -> None:
         """Step down if all nodes are disconnected because a proxy in front of this server died."""
-        cluster, own = self._cluster, self._process.own_address
+        cluster, own, tls = self._cluster, self._process.own_address, bool(self._config.tls_cert)
         while cluster is not None and self._config.advertise and not lead.over.is_set():
             if not own.reached:
                 await own.try_reaching(cluster.address)
             elif not silence.deserted(server.tables):
-                await own.try_holding(cluster.address)
-            elif await _is_cut_off(server, own, cluster.address, tls=bool(self._config.tls_cert)):
+                await own.try_holding(cluster.address, tls=tls)
+            elif await _is_cut_off(server, own, cluster.address, tls=tls):
                 suspect = f"why {cluster.address} (--advertise) refuses connections or is gone"
                 self._step_down(server.tables, lead, suspect)
             pause_s = CHECK_S if own.reached else RETRY_S

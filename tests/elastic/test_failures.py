@@ -73,7 +73,7 @@ def test_a_replacement_without_its_data_does_not_end_a_job_of_a_fixed_size(
     environment = {"STOPS_ON_FLAG": "1"}
     healthy, gone = nodes = [job.add("transfers:large", environment=environment) for _ in range(2)]
     job.trains(nodes)
-    os.kill(gone.worker_pids()[0], signal.SIGTERM)  # Its exit with 0 must not end the job either.
+    os.kill(gone.worker_pids()[0], signal.SIGUSR1)  # Its exit with 0 must not end the job either.
     assert gone.wait() == 1
     assert "the other nodes had not finished" in gone.log
     wrong = job.add("transfers:large", environment={"DATA": "mistyped"})

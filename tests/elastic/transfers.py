@@ -53,7 +53,7 @@ def large(**_: object) -> None:
         threading.Thread(target=_die_after, args=(size,), daemon=True).start()
     signals: list[int] = []
     if os.environ.get("STOPS_ON_FLAG"):
-        signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+        signal.signal(signal.SIGUSR1, lambda number, _: signals.append(number))
     for world in elastic(model, optimizer, progress):
         with world:
             report("world", source=world.restored_from)

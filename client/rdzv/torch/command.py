@@ -87,17 +87,10 @@ def _of_python(python: str, words: list[str]) -> Command | None:
                 file = ""  # Another interpreter has other packages.
             return Command(name, arguments, file=file)
         case [script, *arguments] if not script.startswith("-"):
-            if _is_a_launcher(python) and not os.path.exists(script):
-                return Command(os.path.abspath(script), arguments)
             defect = "is for a shell, so it needs --no-python" if _is_for_a_shell(script) else ""
             return _of_script(script, arguments)._replace(defect=defect)
         case _:
             return None
-
-
-def _is_a_launcher(python: str) -> bool:
-    """PYTHON_EXEC may name a program that starts Python in a container, which has other files."""
-    return python != sys.executable and not _PYTHON.fullmatch(os.path.basename(python))
 
 
 def _is_for_a_shell(script: str) -> bool:

@@ -70,9 +70,11 @@ END_S = 0.5
 REPEATED = 2
 """Only repeated failures are reported, because a route may just be coming up."""
 
+NO_ANSWER = "the connection is accepted, but gets no answer"
+
 TURNED_AWAY = (
-    "it closes the connection; a server with tokens does that if the store's ports do not pass "
-    "the same proxy or NAT as its main port"
+    "the connection is closed at once. Unless a proxy does that, the server's log says why: it may "
+    "be full, or know this node only by the address of a proxy, which needs worker_store=rank0"
 )
 
 _PING = tcpstore.HELLO + bytes([tcpstore.Ping.op]) + bytes(4)
@@ -258,7 +260,7 @@ class Probe:
             level = logging.WARNING
             advice = (
                 "That is the workers' store on the server. Open its --store-ports in every "
-                "firewall, proxy or container on the way, or use worker_store=rank0"
+                "firewall or container on the way, or use worker_store=rank0"
                 if generation.store_port
                 else "Look for a firewall or a missing route between this node and that address; "
                 "torchrun --local-addr on the rank 0 node chooses another one"
@@ -297,7 +299,7 @@ def _wake(sock: socket.socket) -> None:
 def attempt(master: Endpoint, wake: socket.socket, *, ping: bool = False) -> Outcome | None:
     """Try each address of the host once. Return None as soon as `wake` becomes readable.
 
-    With `ping`, a store that accepts the connection and closes it counts as a failure.
+    With `ping`, only an answer of the store counts as success.
     """
     try:
         found = socket.getaddrinfo(master.host, master.port, type=socket.SOCK_STREAM)
@@ -339,13 +341,15 @@ def _connected(
 
 
 def _pinged(sock: socket.socket, wake: socket.socket) -> Outcome | None:
-    """Silence shows nothing, because the server may be busy."""
+    """A proxy accepts a connection before it has reached the server."""
     with contextlib.suppress(ConnectionError):
         sock.send(_PING)
         ready = _await(sock, selectors.EVENT_READ, ATTEMPT_S, wake)
         if wake in ready:
             return None
-        if not ready or sock.recv(len(_PING)):
+        if not ready:
+            return Outcome(NO_ANSWER)
+        if sock.recv(len(_PING)):
             return Outcome()
     return Outcome(TURNED_AWAY)
 

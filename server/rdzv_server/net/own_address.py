@@ -34,14 +34,13 @@ waits 5 s for a hello.
 """
 
 TRIAL_S = 60.0
-"""A proxy may begin to forward late. One that drops silent connections is asked only this often."""
-
-_REQUEST = b"GET / HTTP/1.0\r\n\r\n"
-"""The server answers this without a token."""
+"""An address that answers, but drops silent connections, is tried again this often."""
 
 
-def _client_hello() -> bytes:
-    """Any answer to it will do, so the handshake is never completed."""
+def _greeting(*, tls: bool) -> bytes:
+    """The server answers this without a token. Any answer will do, so no handshake is completed."""
+    if not tls:
+        return b"GET / HTTP/1.0\r\n\r\n"
     output = ssl.MemoryBIO()
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
@@ -56,8 +55,8 @@ class OwnAddress:
     def __init__(self) -> None:
         self.reached = False
         """It has once not refused, so a refusal means something."""
-        self._holds = False
-        """It has once kept a silent connection, so a hang-up means something."""
+        self._opening: bytes | None = None
+        """It has once not hung up after these bytes, which may be none. So a hang-up counts."""
         self._answered: set[object] = set()
         """These have once accepted a connection. Silence at a name with one of them counts."""
         self._trial_at = -math.inf
@@ -71,17 +70,24 @@ class OwnAddress:
 
     async def refuses(self, address: str) -> bool:
         """Return True if every address behind HOST:PORT turns a connection away, or is gone."""
-        return await self._refuses(address, b"" if self._holds else None)
+        return await self._refuses(address, self._opening)
 
     async def refuses_to_answer(self, address: str, *, tls: bool) -> bool:
         """As `refuses`, but speak first. In a flood, the server closes silent connections."""
-        return await self._refuses(address, _client_hello() if tls else _REQUEST)
+        return await self._refuses(address, _greeting(tls=tls))
 
-    async def try_holding(self, address: str) -> None:
-        """Find out whether it keeps a silent connection. A proxy that dies ends this at once."""
-        if not self._holds and time.monotonic() >= self._trial_at:
-            self._trial_at = time.monotonic() + TRIAL_S
-            self._holds = not await self._refuses(address, b"") and bool(self._answered)
+    async def try_holding(self, address: str, *, tls: bool) -> None:
+        """Find out whether it keeps a silent connection, or else answers one that speaks.
+
+        A proxy that dies ends this at once.
+        """
+        if self._opening == b"" or time.monotonic() < self._trial_at:
+            return
+        for opening in (b"",) if self._opening else (b"", _greeting(tls=tls)):
+            if not await self._refuses(address, opening):
+                self._opening = opening if self._answered else None
+                break
+        self._trial_at = time.monotonic() + (RETRY_S if self._opening is None else TRIAL_S)
 
     async def _refuses(self, address: str, opening: bytes | None) -> bool:
         """With an `opening`, which may be empty, send it and wait for a hang-up."""

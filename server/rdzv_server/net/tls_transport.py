@@ -347,6 +347,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         try:
             self._protocol.note_old_input()
             self._work()
+            if self._deferred:  # That work may have opened its session.
+                self._protocol.note_old_input()
         except Exception as error:  # noqa: BLE001 (as in the loop, a bug costs only its connection)
             self.abort()
             context = {"message": "a connection failed", "exception": error}

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import subprocess
 import sys
 import time
@@ -111,8 +112,14 @@ async def test_used_up_step_downs_do_not_hold_a_leader_that_has_served_nodes(
     assert capsys.readouterr().err.count("event=stays_leader") == (not steps_down)
 
 
-@pytest.mark.parametrize("read_only", ["", "etcd is full"])
-async def test_a_leader_that_cannot_store_its_state_does_not_step_down(read_only: str) -> None:
-    term, lead = Mock(_process=Mock(stepped_down_at=[])), Lead()
-    Term._step_down(term, Mock(read_only=read_only), lead, "its proxy")
-    assert lead.stepped_down == (not read_only)
+@pytest.mark.parametrize(
+    ("read_only", "every_s", "steps_down_at"), [("", 5, 0), ("full", 5, 30), ("full", 20, None)]
+)
+async def test_a_read_only_leader_steps_down_only_for_a_reason_that_lasts(
+    monkeypatch: pytest.MonkeyPatch, read_only: str, every_s: int, steps_down_at: int | None
+) -> None:
+    term, lead = Mock(_process=Mock(stepped_down_at=[]), _unreached_at=-math.inf), Lead()
+    for now in range(0, 100, every_s):
+        monkeypatch.setattr("rdzv_server.process.time", Mock(monotonic=Mock(return_value=now)))
+        Term._step_down(term, Mock(read_only=read_only), lead, "its proxy")
+    assert term._process.stepped_down_at == ([] if steps_down_at is None else [steps_down_at])

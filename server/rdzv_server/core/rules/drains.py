@@ -355,7 +355,10 @@ def _spares_in_next_world(
 
 def _check_spares(run: Run, spares: list[Member]) -> None:
     cold = [member for member in spares if not member.warm]
-    if broken := [m for m in cold if m.join and m.join.launch and m.join.launch.missing]:
+    # A job that runs with such a script has it elsewhere, as in the workers' container.
+    works = {one.script for one in (run.live.launches if run.live else ()) if one.missing}
+    known = ((m, m.join.launch) for m in cold if m.join and m.join.launch)
+    if broken := [m for m, launch in known if launch.missing and launch.script not in works]:
         raise Refused(
             ErrorCode.DRAIN_REFUSED,
             f"run {run.id!r} would rely on a broken spare: "

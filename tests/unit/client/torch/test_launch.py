@@ -288,11 +288,3 @@ def test_a_shell_script_that_is_given_to_python_is_missing(
     (script := tmp_path / name).write_text(text)
     launch = of("job", command=of_entrypoint(sys.executable, ["-u", str(script)]))[1]
     assert launch.missing == ("needs --no-python" in caplog.text) == is_missing
-
-
-def test_a_script_that_only_the_workers_container_may_have_is_not_missing(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setenv("PYTHON_EXEC", "in_container.sh")
-    launch = of("job", command=of_entrypoint("in_container.sh", ["-u", "/image/train.py"]))[1]
-    assert (launch.script, launch.unread, launch.missing) == ("/image/train.py", True, False)

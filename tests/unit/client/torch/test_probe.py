@@ -243,6 +243,14 @@ def test_the_servers_store_counts_as_reached_only_if_it_does_not_hang_up(
 
 
 @pytest.mark.usefixtures("quick")
+def test_a_store_that_never_answers_is_not_reached() -> None:
+    wake, other = socket.socketpair()
+    with wake, other, socket.create_server(("127.0.0.1", 0)) as proxy:
+        where = Endpoint("127.0.0.1", proxy.getsockname()[1])
+        assert probe.attempt(where, wake, ping=True) == Outcome(probe.NO_ANSWER)
+
+
+@pytest.mark.usefixtures("quick")
 def test_a_master_that_comes_later_is_reported_again_and_ends_the_probe(
     monkeypatch: pytest.MonkeyPatch, server: FakeServer, start: Start,
     caplog: pytest.LogCaptureFixture,
@@ -339,7 +347,10 @@ def test_the_workers_of_the_agent_are_reported_once(
 
 
 @pytest.mark.usefixtures("quick")
-def test_workers_without_a_visible_rank_are_starting_until_one_connects(client: Client) -> None:
+def test_workers_without_a_visible_rank_are_starting_until_one_connects(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(probe, "_pinged", lambda *_: REACHED)
     generation = client.join()
     script = "import socket; kept = socket.create_connection(('127.0.0.1', int(input()))); input()"
     with (

@@ -38,7 +38,7 @@ async def test_a_lookup_that_hangs_is_not_repeated_and_keeps_no_loop_from_ending
 async def test_a_proxy_that_has_always_hung_up_on_silent_connections_shows_nothing() -> None:
     async with await asyncio.start_server(lambda _, out: out.close(), "127.0.0.1", 0) as proxy:
         own, address = own_address.OwnAddress(), f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        await own.try_holding(address)
+        await own.try_holding(address, tls=False)
         assert not await own.refuses(address)
     assert await own.refuses(address)
 
@@ -84,11 +84,11 @@ async def test_an_address_that_vanishes_counts_only_if_it_has_answered_before(
 async def test_an_address_that_was_silent_at_first_is_tried_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(own_address, "TRIAL_S", 0.0)
+    monkeypatch.setattr(own_address, "RETRY_S", 0.0)
     own, is_dead = own_address.OwnAddress(), AsyncMock(side_effect=TimeoutError)
     monkeypatch.setattr(own, "_is_dead", is_dead)
     for _ in range(2):
-        await own.try_holding("127.0.0.1:1")
+        await own.try_holding("127.0.0.1:1", tls=False)
     assert is_dead.call_count == 2
 
 
@@ -106,3 +106,17 @@ async def test_an_answer_tells_a_flooded_server_from_a_proxy_that_hangs_up(
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
         address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
         assert await own_address.OwnAddress().refuses_to_answer(address, tls=tls) is not forwards
+
+
+async def test_a_hang_up_counts_if_a_flood_has_always_closed_the_silent_connections() -> None:
+    answers = iter([False, True, True, False])
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if next(answers):
+            writer.write(await reader.read(4096))
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
+        own, address = own_address.OwnAddress(), f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        await own.try_holding(address, tls=False)
+        assert [await own.refuses(address) for _ in range(2)] == [False, True]

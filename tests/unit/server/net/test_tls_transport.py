@@ -159,6 +159,28 @@ async def test_l7_records_that_have_waited_do_not_count_as_fresh_input(
     assert session.arrived_at <= rig.server.tables.t - 20
 
 
+async def test_b32_records_behind_a_hello_that_has_waited_count_as_a_queue(
+    rig: Rig, certificates: Contexts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (client,) = await holders(rig, certificates, 1)
+    client.release()
+    await until(lambda: rig.server._streams)
+    (end,) = rig.server._streams.values()
+    transport, pace = end._transport, rig.server.pace
+    assert isinstance(transport, TlsTransport)
+    hellos = transport._payer()
+    hellos.rests_until = pace.share("r").rests_until = math.inf
+    client.tls.write(PREAMBLE + codec.CURRENT.encode(1, hello_of("a")))
+    client.tls.write(codec.CURRENT.encode(2, msg.Heartbeat()))
+    client.release()
+    await until(lambda: transport._deferred)
+    monkeypatch.setattr("rdzv_server.net.tls_transport.PER_CONNECTION_S", 0.0)  # One record a turn.
+    hellos.rests_until = -math.inf
+    await until(lambda: rig.server.tables.sessions)
+    (session,) = rig.server.tables.sessions.values()
+    assert session.is_queued
+
+
 async def test_requests_that_wait_for_a_turn_are_done_before_a_close(
     rig: Rig, certificates: Contexts, monkeypatch: pytest.MonkeyPatch
 ) -> None:

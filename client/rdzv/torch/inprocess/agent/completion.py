@@ -1,14 +1,17 @@
 """Decides how long a node that has completed the loop waits for the others."""
 
 import time
-from collections.abc import Callable
 
 from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.channel import Did
-from rdzv.torch.inprocess.patience import CHECK_S
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+
+DOUBT_S = 10.0
+"""Nodes that train on miss a rank at their next collective. The wait is short, because until a node
+has finished, a drain or a newcomer can still interrupt the others' last save.
+"""
 
 
 def doubt_about_exit(pool: Pool) -> str:
@@ -52,8 +55,8 @@ class Completion:
             self._hopeful_at = min(now, self._hopeful_until)
         return not self.released and now > self._hopeful_at + self._patience_s
 
-    def breaks(self, is_connected: Callable[[], bool]) -> bool:
-        """Wait for the other nodes. Return True if the world ends before they complete the loop."""
-        while not (self._reply.wait(CHECK_S) or self.is_futile(connected=is_connected())):
-            pass
-        return isinstance(self._reply.value, msg.Error) and not self.timed_out
+    def breaks(self) -> bool:
+        """Return True if the generation ends soon. A node that has finished does not end it."""
+        self._reply.wait(DOUBT_S)
+        reply = self._reply.value
+        return isinstance(reply, msg.Error) and reply.code == ErrorCode.STALE_GENERATION

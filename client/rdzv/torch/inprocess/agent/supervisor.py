@@ -191,7 +191,7 @@ class Supervisor:
     def stopped_alone(self) -> str:
         """Wait for the others if an exit with 0 is doubtful. Return why it was no finish."""
         wait, doubt = self._completion, doubt_about_exit(self._pool)
-        return doubt if wait and doubt and wait.breaks(lambda: self._node.engine.connected) else ""
+        return doubt if wait and doubt and wait.breaks() else ""
 
     def close(self, *, outlast: bool = False) -> None:
         if outlast:

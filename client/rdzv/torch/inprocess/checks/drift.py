@@ -91,7 +91,8 @@ class Rates:
             if not math.isclose(own, other, rel_tol=TOLERANCE)
         ]
         for group, _, other in wrong:  # A `finally` block may save them in the job's checkpoint.
-            group["lr"] = other
+            rate = group.get("lr")
+            group["lr"] = torch.full_like(rate, other) if torch.is_tensor(rate) else other
         if wrong:
             _, own, other = wrong[0]
             raise ValueError(

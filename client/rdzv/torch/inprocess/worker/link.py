@@ -174,6 +174,8 @@ class Link:
         """SIGTERM has arrived, whoever handles it."""
         self.killed_itself = False
         """The script has sent itself SIGTERM, and believes that it is dead."""
+        self.may_stop_on_signal = False
+        """Any signal has arrived with which people ask a script to save and stop."""
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
         self._stands_by = self._handles = self._called_leave = self._in_touch = False
@@ -213,10 +215,8 @@ class Link:
         """True if a signal other than SIGTERM may have made the script end its steps."""
         return self._interrupted or self._passed_on
 
+    @property
     def got_signal(self) -> bool:
-        """The script may act on a signal before this link's thread has read of it."""
-        if not self.closed:
-            self.read_signals()
         return self.signalled or self.asked_to_stop
 
     @property
@@ -466,6 +466,8 @@ class Link:
 
     def read_signals(self) -> None:
         """Judge the signals that have come by the handler that is still installed."""
+        if self.closed:
+            return
         with self.changed:
             self._take_signals()
         self._wake()  # The thread may have to act on them.
@@ -489,6 +491,7 @@ class Link:
                 raise Interrupted(TERMINATED)
 
     def _on_signals(self, numbers: bytes) -> None:
+        self.may_stop_on_signal |= not {signal.SIGTERM, *PASSED_ON}.isdisjoint(numbers)
         self._interrupted |= signal.SIGINT in numbers
         self._passed_on |= self._agent_stops and not PASSED_ON.isdisjoint(numbers)
         self._sigterms += numbers.count(signal.SIGTERM)

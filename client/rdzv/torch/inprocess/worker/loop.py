@@ -333,11 +333,12 @@ class _Trainer(Ordinary):
         self._generators.note_error(error, in_step=link.stay.owes_step)
         if self._gate.note_error(error) or isinstance(error, Interrupted):
             self._judge_state()
+        link.read_signals()  # The script's handler may have been faster than the link's thread.
         self._exit_if_killed(error)
         self._fail_if_idle_newcomer(error)
-        if is_success(error) or (error is None and link.got_signal()):
+        if is_success(error) or (error is None and link.got_signal):
             # The others may be in a collective, and would never complete.
-            self._end(Did.EXIT, "it got a signal" if link.got_signal() else "")
+            self._end(Did.EXIT, "it got a signal" if link.may_stop_on_signal else "")
         elif error is None:
             self._gate.exit_if_swallowed()
             with contextlib.suppress(WorldEnded):
@@ -376,7 +377,7 @@ class _Trainer(Ordinary):
         """It has probably found no data. If it counted as finished, the job could end."""
         link, world = self._link, self._world
         is_new = world is not None and world.restored_from == "peer" and not self._stepped
-        if is_success(error) and is_new and link.counts_steps and not link.got_signal():
+        if is_success(error) and is_new and link.counts_steps and not link.got_signal:
             self._end(Did.FAIL, EXITED_IDLE)
             raise SystemExit(f"rdzv: {EXITED_IDLE}") from error
 

@@ -395,6 +395,13 @@ def test_a_drain_does_not_rely_on_a_spare_without_its_script(
     assert "2 nodes" in effect(drain(lab, "a", force=first_is_broken))
 
 
+def test_a_spare_is_not_broken_if_the_job_runs_without_the_same_script(lab: Lab) -> None:
+    in_container = msg.Launch(user="ada", script="/image/train.py", arguments=b"", missing=True)
+    for name in "abs":
+        lab.node(name).join(launch=in_container)
+    assert "2 nodes" in effect(drain(lab, "a"))
+
+
 def test_a_refused_drain_names_the_spare_that_has_yet_to_reconnect(lab: Lab) -> None:
     *_, spare = (lab.node(name).join() for name in "abs")
     spare.lose()

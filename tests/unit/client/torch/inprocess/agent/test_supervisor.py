@@ -22,6 +22,7 @@ from rdzv.torch.inprocess.agent.supervisor import Supervisor
 from rdzv.torch.inprocess.channel import Did, Do, new_socket
 from rdzv.torch.inprocess.patience import LEAVING_S, PROGRESS_STEPS, RETRY_DELAYS_S
 from rdzv.torch.node import Node
+from rdzv_proto import messages as msg
 from rdzv_proto.limits import REJOIN_S
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
@@ -517,8 +518,9 @@ def test_workers_that_left_the_loop_alone_get_no_free_restart_for_the_failure_th
 @pytest.mark.parametrize("other", [Did.COMPLETE, Did.EXIT, Did.BREAK])
 @pytest.mark.parametrize("doubt", ["", "signal", "first steps"])
 def test_a_doubtful_exit_with_0_is_a_finish_only_if_the_others_complete_the_loop(
-    cluster: Cluster, doubt: str, other: Did
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, doubt: str, other: Did
 ) -> None:
+    monkeypatch.setattr("rdzv.torch.inprocess.agent.completion.DOUBT_S", TIMEOUT_S)
     stays, stops = pair(cluster)
     stops.say(Did.PROGRESS, steps=None if doubt == "first steps" else PROGRESS_STEPS)
     stops.say(Did.EXIT, "it got a signal" if doubt == "signal" else "")
@@ -528,6 +530,16 @@ def test_a_doubtful_exit_with_0_is_a_finish_only_if_the_others_complete_the_loop
         stays.shuts()
     cause = stops.supervisor.stopped_alone()
     assert doubt in cause if doubt and other is Did.BREAK else not cause
+
+
+def test_a_doubtful_exit_with_0_is_a_finish_if_another_node_has_finished(cluster: Cluster) -> None:
+    done, saves = pair(cluster)
+    generation = done.node.client.generation
+    assert generation is not None
+    done.node.client._calls.ask(msg.Finished(fence=generation.fence), msg.Done, TIMEOUT_S)
+    saves.say(Did.EXIT, "it got a signal")
+    saves.gets(Do.FINISH)
+    assert not saves.supervisor.stopped_alone()
 
 
 def test_workers_that_are_still_connecting_leave_a_store_that_has_ended(cluster: Cluster) -> None:

@@ -196,6 +196,17 @@ def test_a_wrong_rate_is_found_before_it_is_applied(
     assert group["lr"] == 0.01
 
 
+def test_a_wrong_rate_in_a_tensor_is_corrected_as_a_tensor(monkeypatch: pytest.MonkeyPatch) -> None:
+    Pair(monkeypatch)
+    running, new = with_rate(0.5, "memory")[0], with_rate(0.5, "peer")[0]
+    group = new._parts.optimizers[0].param_groups[0]
+    group["lr"] = torch.tensor(100.0)
+    running.note_step(1)
+    with pytest.raises(ValueError, match="100"):
+        new.note_step(1)
+    assert group["lr"].item() == 0.5
+
+
 def test_rates_that_come_too_late_are_compared_at_the_next_step(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
