@@ -71,8 +71,8 @@ five minutes in which clients try to reconnect. A term that has served nodes may
 a tenant can use up these ten while the cluster is idle.
 """
 
-READ_ONLY_STAYS_S = 30.0
-"""A full etcd elects nobody, so a read-only leader outlasts a proxy's restart. Then it steps down,
+FULL_ETCD_STAYS_S = 30.0
+"""A full etcd elects nobody, so its leader outlasts a proxy's restart. Then it steps down,
 so that the standbys stop sending nodes to it. A reason that holds recurs within half of this time.
 """
 
@@ -287,11 +287,11 @@ class Term:
         process, now = self._process, time.monotonic()
         recent = [at for at in process.stepped_down_at if at > now - 3600]
         why = f"no node reaches it; check {suspect}"
-        if now > self._unreached_at + READ_ONLY_STAYS_S / 2:
+        if now > self._unreached_at + FULL_ETCD_STAYS_S / 2:
             self._unreached_since = now
         self._unreached_at = now
-        is_early = now < self._unreached_since + READ_ONLY_STAYS_S
-        if lead.over.is_set() or (tables.read_only and is_early):
+        is_early = now < self._unreached_since + FULL_ETCD_STAYS_S
+        if lead.over.is_set() or (lead.has_no_successor and is_early):
             return
         if len(recent) < STEP_DOWNS_PER_HOUR or silence.has_served(tables):
             process.stepped_down_at = [*recent, now]

@@ -14,6 +14,11 @@ from rdzv.engine.server_list import ServerList
 from rdzv.engine.tls import CertificateError, ClientTls
 from rdzv.session import reconnect
 
+KEEPALIVE_S = 2
+"""A TLS handshake may wait in silence for a whole lease. If the address has meanwhile moved to
+another server, that one answers a probe with a reset.
+"""
+
 
 def connect(
     endpoint: Endpoint,
@@ -77,11 +82,17 @@ def connect(
 
 def _encrypted(sock: socket.socket, host: str, tls: ClientTls, timeout_s: float) -> socket.socket:
     sock.settimeout(timeout_s)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL"):
+        if option := getattr(socket, name, None):  # macOS lacks the first.
+            sock.setsockopt(socket.IPPROTO_TCP, option, KEEPALIVE_S)
     try:
-        return tls.handshake(sock, host)
+        encrypted = tls.handshake(sock, host)
     except TimeoutError:
         text = f"no answer to the TLS handshake within {timeout_s:.3g} s"
         raise TimeoutError(errno.ETIMEDOUT, text) from None
+    encrypted.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)  # Heartbeats take over.
+    return encrypted
 
 
 def _host(numeric: object) -> str:

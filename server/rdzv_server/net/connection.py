@@ -172,9 +172,8 @@ class Connection(FrameStream):
             self._pace.later(PAUSE_S, self.resume)
             self._host.handle(events.PeerActive(self.conn))
         else:
-            had_session = self._accepted
             super().resume()
-            if self._paused and not had_session:
+            if self._paused:  # That turn may have opened its session.
                 self.note_old_input()
             if not self._accepted and (self._opening_frames or not self._paused):
                 self._host.admission.queued(self, False)
@@ -465,9 +464,7 @@ class Connection(FrameStream):
     def _before_welcome(self, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
         """Pass a hello on to the core once its sender has given any proof that is required."""
         gate = self._host.gate
-        ssl_object = (
-            None if self._transport is None else self._transport.get_extra_info("ssl_object")
-        )
+        ssl_object = self._transport and self._transport.get_extra_info("ssl_object")
         if isinstance(message, Hello):
             if not self._agree(message, body):
                 return

@@ -14,7 +14,8 @@ from rdzv_server.config import Config
 from rdzv_server.net.admission import Admission
 from rdzv_server.process import STEP_DOWNS_PER_HOUR, Process, Term, _is_cut_off
 from rdzv_server.startup import Resources, ServerAccess
-from rdzv_server.storage.base import Lead
+from rdzv_server.storage.base import Cause, Lead, StorageError
+from rdzv_server.storage.etcd.store import EtcdStore
 from rdzv_server.systemd import Notifier
 from tests.lab import Lab, beat_all
 from tests.ports import free_port
@@ -113,13 +114,27 @@ async def test_used_up_step_downs_do_not_hold_a_leader_that_has_served_nodes(
 
 
 @pytest.mark.parametrize(
-    ("read_only", "every_s", "steps_down_at"), [("", 5, 0), ("full", 5, 30), ("full", 20, None)]
+    ("is_full", "every_s", "steps_down_at"), [(False, 5, 0), (True, 5, 30), (True, 20, None)]
 )
-async def test_a_read_only_leader_steps_down_only_for_a_reason_that_lasts(
-    monkeypatch: pytest.MonkeyPatch, read_only: str, every_s: int, steps_down_at: int | None
+async def test_the_leader_of_a_full_etcd_steps_down_only_for_a_reason_that_lasts(
+    monkeypatch: pytest.MonkeyPatch, is_full: bool, every_s: int, steps_down_at: int | None
 ) -> None:
     term, lead = Mock(_process=Mock(stepped_down_at=[]), _unreached_at=-math.inf), Lead()
+    lead.has_no_successor = is_full
     for now in range(0, 100, every_s):
         monkeypatch.setattr("rdzv_server.process.time", Mock(monotonic=Mock(return_value=now)))
-        Term._step_down(term, Mock(read_only=read_only), lead, "its proxy")
+        Term._step_down(term, Mock(read_only="a commit fails or hangs"), lead, "its proxy")
     assert term._process.stepped_down_at == ([] if steps_down_at is None else [steps_down_at])
+
+
+@pytest.mark.parametrize("cause", ["full", "alarm", "io"])
+async def test_only_an_alarm_of_etcd_rules_a_successor_out_until_the_next_commit(
+    cause: Cause,
+) -> None:
+    lead, commit = Lead(), Mock(side_effect=[StorageError("refused", cause), None])
+    store = Mock(_lead=lead, _failing_since=None, _commit=commit)
+    with pytest.raises(StorageError):
+        EtcdStore.commit(store, Mock())
+    before = lead.has_no_successor
+    EtcdStore.commit(store, Mock())
+    assert (before, lead.has_no_successor) == (cause != "io", False)

@@ -124,7 +124,9 @@ class EtcdStore:
         self._failing_since = None
         try:
             self._commit(changes)
+            self._lead.has_no_successor = False
         except StorageError as error:
+            self._lead.has_no_successor = error.cause in ("full", "alarm")
             if error.cause == "access":  # If all are refused, only this leader keeps jobs alive.
                 text = f"{error}; or stop this server, if etcd accepts a standby"
                 raise StorageError(text, error.cause) from error

@@ -12,10 +12,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from rdzv.credentials import Credentials
+from rdzv.engine import transport
 from rdzv.engine.tls import CertificateError, ClientTls, context
 from tests.unit.client.certificates import NAMES, Authority, server_context
 from tests.unit.client.fake_server import PATIENCE_S
@@ -197,6 +199,19 @@ def test_a_server_without_tls_is_recognized(ca: Authority) -> None:
         sock.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
     assert "does not speak TLS: leave tls_ca and tls_cert out" in failure(ca, http)
+
+
+def test_the_kernel_probes_the_server_only_during_the_handshake() -> None:
+    def probes(sock: socket.socket) -> tuple[int, int]:
+        is_on = sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        return is_on, sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+
+    def handshake(sock: socket.socket, host: str) -> socket.socket:
+        assert probes(sock) == (1, transport.KEEPALIVE_S)
+        return sock
+
+    with socket.socket() as sock:
+        assert not probes(transport._encrypted(sock, "host", Mock(handshake=handshake), 1))[0]
 
 
 def test_an_endless_handshake_times_out(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
