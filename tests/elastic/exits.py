@@ -16,10 +16,11 @@ import uvloop
 
 from rdzv.torch import elastic
 from rdzv.torch.inprocess.signals import sigterm
+from rdzv.torch.inprocess.worker.tally import tally
 from rdzv.torch.inprocess.worker.world import World
 from tests.elastic.trainer import PACE_S
 from tests.kit.roles import report
-from tests.kit.wait import TIMEOUT_S, until
+from tests.kit.wait import TIMEOUT_S, stays, until
 
 SLOW_DESTRUCTOR_S = 0.2
 """This is longer than all exit handlers take."""
@@ -155,10 +156,45 @@ def trains_to_its_own_last_step(**_: object) -> None:
     for world in elastic(model, optimizer, progress):
         with world:
             while progress["step"] < int(os.environ["STEPS"]):
+                dist.all_reduce(torch.zeros(1))
                 optimizer.step()
                 progress["step"] += 1
-                report("step")
+                report("step", pid=os.getpid())
                 time.sleep(PACE_S)
+
+
+def skips_its_restore(**_: object) -> None:
+    for world in elastic():
+        with world:
+            if int(os.environ["STEPS"]):
+                model = torch.nn.Linear(1, 1)
+                optimizer = torch.optim.SGD(model.parameters())
+                world.restore(model, optimizer, load=lambda: None)
+                while True:
+                    optimizer.step()
+                    report("step", pid=os.getpid())
+                    time.sleep(PACE_S)
+
+
+def saves_beside_an_idle_newcomer(**_: object) -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    for world in elastic(model, optimizer):
+        with world:
+            if world.size == 1:
+                report("step")
+                _train_forever(optimizer)
+            if world.rank == 0:
+                _save_with_a_higher_tally(world)
+
+
+def _save_with_a_higher_tally(world: World) -> None:
+    """gloo counts messages too. With three ranks, `monitored_barrier` would have this effect."""
+    unanswered, stay = dist.irecv(torch.zeros(1), 1), vars(world._trainer)["_link"].stay
+    idle = until(lambda: stay.idle_peer, TIMEOUT_S, "the newcomer's tally comes")
+    assert sum(tally().values()) > sum(idle.tally.values())
+    stays(lambda: not stay.over, 0.5, "the world lasts")
+    report("saved", is_answered=unanswered.is_completed())
 
 
 def evaluates_until_sigterm(**_: object) -> None:

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from rdzv.torch.inprocess.patience import PREMATURE
+from rdzv.torch.inprocess.patience import LEFT_IDLE, PREMATURE
 from tests.elastic.job import Job
 from tests.kit.cluster import Cluster
 from tests.kit.processes import kill, succeed
@@ -98,14 +98,29 @@ def test_a_signal_to_the_worker_alone_does_not_take_it_out_of_the_job(cluster: C
     assert len(node.events("world")) == 2
 
 
-def test_a_newcomer_whose_last_step_is_behind_the_job_says_so(cluster: Cluster) -> None:
+@pytest.mark.parametrize("role", ["trains_to_its_own_last_step", "skips_its_restore"])
+def test_a_newcomer_that_completes_the_block_too_early_fails_alone(
+    cluster: Cluster, role: str
+) -> None:
     job = Job(cluster, "1:2", conf={"last_call_timeout": "0.1"})
-    role = "exits:trains_to_its_own_last_step"
-    first = job.add(role, environment={"STEPS": str(10**9)})
+    first = job.add(f"exits:{role}", environment={"STEPS": str(10**9)})
     first.wait_for("step", timeout_s=2 * TIMEOUT_S)
-    newcomer = job.add(role, environment={"STEPS": "1"})
-    until(lambda: PREMATURE in newcomer.log, 3 * TIMEOUT_S, "it warns")
+    newcomer = job.add(f"exits:{role}", environment={"STEPS": "0"})
+    newcomer.error(3 * TIMEOUT_S)
+    assert LEFT_IDLE in newcomer.log
+    first.wait_for("step", count=len(first.events("step")) + 1)
+    assert len({event["pid"] for event in first.events("step")}) == 1
     assert PREMATURE not in first.log
+
+
+def test_a_newcomer_without_a_step_does_not_disturb_the_last_save(cluster: Cluster) -> None:
+    job = Job(cluster, "1:2", conf={"last_call_timeout": "0.1"})
+    first = job.add("exits:saves_beside_an_idle_newcomer")
+    first.wait_for("step", timeout_s=2 * TIMEOUT_S)
+    newcomer = job.add("exits:saves_beside_an_idle_newcomer")
+    succeed([first, newcomer])
+    assert len(first.events("saved")) == 1
+    assert PREMATURE in newcomer.log
 
 
 def test_ctrl_c_before_torchruns_first_look_at_its_workers_lets_them_save(cluster: Cluster) -> None:

@@ -27,6 +27,10 @@ PACKET_BYTES_MAX = 65_536
 """A message has a few numbers and one sentence."""
 
 
+Tally = dict[int, int]
+"""The number of collectives that a worker has begun in each of its process groups."""
+
+
 class _Kind(enum.Enum):
     @classmethod
     def _missing_(cls, value: object) -> "_Kind":
@@ -50,6 +54,8 @@ class Do(_Kind):
     """Report the next step. Without a server, only that shows that the world is still there."""
     REPORT_SAVE = "report_save"
     """Say so if the ranks are writing a distributed checkpoint."""
+    COMPARE = "compare"
+    """The node in `text` is idle. Break the world if this worker gets beyond its `tally`."""
     STAND_BY = "stand_by"
     """The job goes on without this node."""
     FINISH = "finish"
@@ -89,6 +95,8 @@ class Did(_Kind):
     """A collective failed."""
     COMPLETE = "complete"
     """It has reached the end of the loop's body."""
+    IDLE = "idle"
+    """It is a newcomer, and has done so without a step."""
     EXIT = "exit"
     """It has left the loop on purpose, and does not wait for the others. It has a text only if a
     signal was the cause.
@@ -127,6 +135,7 @@ class Order(msgspec.Struct, frozen=True, omit_defaults=True):
     has_lost_worker: bool = False
     """With RELEASE. A worker of this node has exited, so nothing that needs all ranks can end."""
     local_rank: int = 0
+    tally: Tally = {}
 
 
 class Attachment(msgspec.Struct, frozen=True):
@@ -152,6 +161,7 @@ class Update(msgspec.Struct, frozen=True, omit_defaults=True):
     PROGRESS and OWN_STEP are repeated with it once a world has reached `PROGRESS_STEPS`.
     """
     attachment: Attachment | None = None
+    tally: Tally = {}
 
 
 T = TypeVar("T", Order, Update)

@@ -54,13 +54,18 @@ UNEVEN = (
 """Nothing shows which of the two it is, so the others keep waiting."""
 
 PREMATURE = (
-    "this worker got the state and completed the loop without a step. If the others still have "
-    "steps to make, they now hang: stop this node, and compare its arguments with theirs"
+    "this worker has joined a running job, and completed the loop without a step. That is right "
+    "only if the others have no step left either"
 )
-"""The others may as well be in a long final save, so the newcomer must not fail."""
+"""The others may be in a long final save, so the newcomer fails only once they have missed it."""
+
+LEFT_IDLE = (
+    "this worker has joined a running job and completed the loop without a step, but the other "
+    "ranks went on. Compare its arguments and its data with those of the other nodes"
+)
 
 EXITED_IDLE = (
-    "this worker got the state of a running job, and called sys.exit() before its first step. "
+    "this worker has joined a running job, and called sys.exit() before its first step. "
     "Compare its arguments and its data with those of the other nodes"
 )
 

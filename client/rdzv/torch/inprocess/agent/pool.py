@@ -156,7 +156,11 @@ class Pool:
         return next((w for w in self.workers if w.said.keys().isdisjoint(kinds)), None)
 
     def order(self, what: Do, text: str = "", steps: int = 0, *, leaves: bool = False) -> None:
-        self._tell_all(Order(what, self.world, text, steps, leaves=leaves))
+        self.tell_all(Order(what, self.world, text, steps, leaves=leaves))
+
+    def tell_all(self, order: Order) -> None:
+        for worker in self.workers:
+            worker.channel.send(order)
 
     def ask_for_step(self) -> None:
         """Make `awaits_step` true until a worker begins one. Some scripts never do."""
@@ -178,7 +182,7 @@ class Pool:
             in_touch=in_touch,
             has_lost_worker=any(worker.gone for worker in self.workers),
         )
-        self._tell_all(self._release)
+        self.tell_all(self._release)
 
     def next_world(self) -> None:
         self.world += 1
@@ -276,10 +280,6 @@ class Pool:
             self._drop(key.fileobj)
         self._listener.close()
         self._wake_in.close()
-
-    def _tell_all(self, order: Order) -> None:
-        for worker in self.workers:
-            worker.channel.send(order)
 
     def _refuse_connections(self) -> None:
         with contextlib.suppress(OSError):  # Strangers may be waiting.

@@ -9,7 +9,8 @@ from rdzv import operations
 from rdzv.blocking import Generation
 from rdzv.engine.engine import Engine
 from rdzv.engine.latch import Latch
-from rdzv_proto.messages import AnyReply, AnyRequest
+from rdzv_proto import limits
+from rdzv_proto.messages import AnyReply, AnyRequest, KvGet
 
 Meeting = Literal["addresses", "complete", "entered", "last-step", "pinged", "ranks", "stopped"]
 """The agents' barriers. A node that lacks one leaves the others waiting, so a change of this list
@@ -28,6 +29,10 @@ class Requests:
         reply.then(self._wake)
         self._engine.submit(request, reply.set)
         return reply
+
+    def await_key(self, generation: Generation, key: str) -> Latch[AnyReply]:
+        """Wait for as long as the generation lasts."""
+        return self.ask(KvGet(fence=generation.fence, key=key, timeout_ms=limits.DURATION_MS_MAX))
 
     def meet(
         self, generation: Generation, name: Meeting, value: object, timeout_s: float | None = None

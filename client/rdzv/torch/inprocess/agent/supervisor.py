@@ -25,6 +25,7 @@ from rdzv.torch.inprocess.agent.endings import (
     check_workers,
 )
 from rdzv.torch.inprocess.agent.entry import EntryDeadline, Limit
+from rdzv.torch.inprocess.agent.idlers import Idlers
 from rdzv.torch.inprocess.agent.joins import BackgroundJoin
 from rdzv.torch.inprocess.agent.network.monitor import NetworkMonitor
 from rdzv.torch.inprocess.agent.pool import Pool
@@ -55,7 +56,6 @@ from rdzv.torch.inprocess.patience import (
 )
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.workers import Workers
-from rdzv_proto import limits
 from rdzv_proto import messages as msg
 
 
@@ -316,12 +316,9 @@ class Supervisor:
         pool, self._none_stays = self._pool, generation.world_size == 1
         generation.lifetime.ended.then(pool.wake)
         generation.lifetime.over.then(pool.wake)
-        asked, state = (
-            self._server.ask(
-                msg.KvGet(fence=generation.fence, key=key, timeout_ms=limits.DURATION_MS_MAX)
-            )
-            for key in (PAUSE_KEY, state_key(pool))
-        )
+        asked = self._server.await_key(generation, PAUSE_KEY)
+        state = self._server.await_key(generation, state_key(pool))
+        idlers = Idlers(self._server, generation, pool, self._node.client.options.node_id)
         entry: list[Latch[msg.AnyReply]] = []
         self._completion = None
 
@@ -332,6 +329,7 @@ class Supervisor:
                 self._entry.is_needed &= not isinstance(state.value, msg.KvValue)
                 self._note_entry(generation, entry)
                 self._report_up(generation)
+                idlers.serve()
                 self._complete(generation)
                 return bool(generation.over or pool.first(Did.BREAK))
 

@@ -60,6 +60,10 @@ def is_checkpoint_under_way(top: FrameType) -> bool:
     return any(one.group is None or one.group.size() == size for one in shared)
 
 
+def is_any_save_under_way() -> bool:
+    return any(any(_in_dcp(top)) for top in sys._current_frames().values())
+
+
 def writes_shard(top: FrameType) -> bool:
     """Return True if this thread writes its part of a checkpoint that needs all ranks."""
     is_writing = any(frame.f_code.co_name == "write_data" for frame in _in_dcp(top))

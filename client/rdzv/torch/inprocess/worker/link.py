@@ -33,6 +33,7 @@ from rdzv.torch.inprocess.channel import (
     Did,
     Do,
     Order,
+    Tally,
     Update,
     new_socket,
     own_peer,
@@ -104,6 +105,9 @@ class Stay:
     reports_step: bool = False
     last: Order | None = None
     """The order that names the last step."""
+    idle_since: float = math.inf
+    """When this newcomer completed the block without a step, until the agent has been told."""
+    idle_peer: Order | None = None
 
     @property
     def all_steps(self) -> int:
@@ -226,6 +230,9 @@ class Link:
 
     def tell(self, what: Did, text: str = "", stay: Stay | None = None) -> None:
         self._channel.send(Update(what, (stay or self.stay).number, printable(text)))
+
+    def tell_idle(self, stay: Stay, tally: Tally) -> None:
+        self._channel.send(Update(Did.IDLE, stay.number, tally=tally))
 
     def leave(self, reason: str) -> None:
         self._called_leave = True
@@ -527,6 +534,8 @@ class Link:
                 self.tell(Did.SHUT, stay=stay)
             case Do.REPORT_STEP:
                 stay.reports_step = True
+            case Do.COMPARE:
+                stay.idle_peer = order
             case Do.STAND_BY:
                 self._stand_by()
             case Do.REPORT_SAVE:

@@ -7,6 +7,7 @@ import logging
 import math
 import os
 import sys
+import time
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -40,7 +41,7 @@ from rdzv.torch.inprocess.patches.checkpoints import (
 )
 from rdzv.torch.inprocess.patches.compiled import forget_world
 from rdzv.torch.inprocess.patches.loaders import overlook_loaders, protect_loaders
-from rdzv.torch.inprocess.patience import EXITED_IDLE, PREMATURE
+from rdzv.torch.inprocess.patience import EXITED_IDLE, LEFT_IDLE, PREMATURE
 from rdzv.torch.inprocess.signals import sigterm
 from rdzv.torch.inprocess.signals.warm_up import (
     is_rebuilding,
@@ -207,6 +208,8 @@ class _Trainer(Ordinary):
         self._courier = courier = Courier(device, self._gate.check, self._transfers.run)
         self._state, self._caches = TrainingState(courier), Caches(courier)
         self._resumed = self._began = self._stepped = False
+        self._got_state = False
+        """A peer has once sent it the state."""
         self.is_ordinary = False
         """The worker cannot be elastic, and goes on in one ordinary world."""
         self._rebuilds = False
@@ -214,6 +217,8 @@ class _Trainer(Ordinary):
         self._connected_in = math.inf
         """The first world in which this worker has reached the others."""
         self._restored_in: Stay | None = None
+        self._idle_in: Stay | None = None
+        """The last world whose block it has completed before its very first step."""
         self._world: World | None = None
         self._generators, self._splits, self._seeds = StepGenerators(), Splits(), Seeds()
         link.counts_steps = parts is not None and bool(parts.optimizers)
@@ -292,6 +297,7 @@ class _Trainer(Ordinary):
         if not self._state.has_begun:
             refuse_collectives(parts)
         source = self._state.restore(parts, load, rebuilt=rebuilt)
+        self._got_state |= source == "peer"
         jump, broke = self._link.laps.begin(parts.given_dicts), self._link.stay.retries > 0
         check_together(self._courier, jump if source == "memory" else None, broke=broke)
         if rebuilt:
@@ -375,11 +381,15 @@ class _Trainer(Ordinary):
 
     def _fail_if_idle_newcomer(self, error: BaseException | None) -> None:
         """It has probably found no data. If it counted as finished, the job could end."""
-        link, world = self._link, self._world
-        is_new = world is not None and world.restored_from == "peer" and not self._stepped
-        if is_success(error) and is_new and link.counts_steps and not link.got_signal:
+        if is_success(error) and self._is_idle_newcomer and not self._link.got_signal:
             self._end(Did.FAIL, EXITED_IDLE)
             raise SystemExit(f"rdzv: {EXITED_IDLE}") from error
+
+    @property
+    def _is_idle_newcomer(self) -> bool:
+        """One that has skipped `restore` knows from the other ranks that the script has steps."""
+        is_new = self._got_state or not self._state.has_begun
+        return is_new and self._link.counts_steps and not self._stepped
 
     def _may_be_from_abort(self, error: BaseException) -> bool:
         return is_from_helper(error) or (
@@ -389,12 +399,14 @@ class _Trainer(Ordinary):
     def _complete(self) -> None:
         self._gate.check()
         source = "" if self._world is None else self._world.restored_from
-        is_idle = self._link.counts_steps and not self._link.stay.all_steps
+        stay = self._link.stay
+        is_idle = self._link.counts_steps and not stay.all_steps
         if is_idle and (cut_short := self._generators.cut_short(source)):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
-        if is_idle and source == "peer" and not self._stepped:
+        if is_idle and self._is_idle_newcomer:
             log.warning("rdzv: %s", PREMATURE)
+            self._idle_in, stay.idle_since = stay, time.monotonic()
         if self._groups.gap.await_completion(self._link.complete):
             self._warn_at_the_end()
             self._end(Did.DETACH)
@@ -483,6 +495,7 @@ class _Trainer(Ordinary):
 
     def _begin_world(self) -> World | None:
         link, parts = self._link, self._parts
+        was_idle = self._idle_in is link.stay
         with link.changed:
             stay = link.enter()
             if link.outdated:
@@ -493,6 +506,8 @@ class _Trainer(Ordinary):
         # A world that ended without a fault is the only sign that a stateless script is not new.
         proven = self._connected_in < link.first_try
         established = self._state.version > BUILT or (self._state.version == BUILT and proven)
+        if was_idle and stay.retries:
+            raise RuntimeError(LEFT_IDLE)
         check_failures(stay.retries, stay.reason, is_new=not established)
         try:
             self._gate.check()

@@ -11,6 +11,7 @@ from types import FrameType
 import torch
 
 from rdzv.torch.inprocess.patches import wrapping
+from rdzv.torch.inprocess.worker import transfers
 
 STUCK_S = 1.0
 """A thread that sleeps this long in gloo, which has no connections left, will never wake up."""
@@ -20,16 +21,21 @@ PROBABLY_STUCK_S = 30.0
 
 PLACES = (
     "distributed/distributed_c10d.py", "distributed/utils.py", "nn/parallel/distributed.py",
-    "autograd/graph.py", wrapping.__file__,
+    "autograd/graph.py", wrapping.__file__, transfers.__file__,
 )  # fmt: skip
 
 
 class Sleep:
-    """Watches one thread after gloo's connections were cut."""
+    """Watches one thread. It can be stuck only after gloo's connections were cut."""
 
     def __init__(self, thread: int) -> None:
         self._thread = thread
         self._cpu_s = self._since = 0.0
+
+    @property
+    def is_in_gloo(self) -> bool:
+        top = sys._current_frames().get(self._thread)
+        return top is not None and _communicates(top)
 
     def is_stuck(self, now: float) -> bool:
         cpu_s = time.clock_gettime(time.pthread_getcpuclockid(self._thread))
