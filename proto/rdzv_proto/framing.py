@@ -49,8 +49,8 @@ _FOREIGN = (
     (b"\x16\x03", Opening.TLS),
     (b"\x00\xce\xf7\x85\x3c", Opening.TCPSTORE),
     (b"SSH-", Opening.SSH),
-    (b"PROXY ", Opening.PROXY),
-    (b"\r\n\r\n\0\r\nQUIT", Opening.PROXY),
+    (b"PROXY", Opening.PROXY),
+    (b"\r\n\r\n\0", Opening.PROXY),
 )
 
 

@@ -94,7 +94,9 @@ def serve(config: Config) -> int:
         LoopError: `--loop uvloop` was given, and uvloop is missing.
     """
     level_files = LogLevel(config).reloadable()
-    process = Process(config, ServerAccess(config), level_files)
+    process = Process(
+        config, ServerAccess(config), level_files, OwnAddress(tls=bool(config.tls_cert))
+    )
     run = _loop_runner(config.loop)
 
     async def run_term() -> bool:
@@ -131,8 +133,8 @@ class Process(Struct):
     config: Config
     access: ServerAccess
     level_files: list[Reloadable]
+    own_address: OwnAddress
     announced: bool = False
-    own_address: OwnAddress = field(default_factory=OwnAddress)
     last_shard: int | None = None
     etcd_id: str = ""
     owed_leases: set[str] = field(default_factory=set)
@@ -303,13 +305,13 @@ class Term:
 
     async def _watch(self, server: Server, lead: Lead) -> None:
         """Step down if all nodes are disconnected because a proxy in front of this server died."""
-        cluster, own, tls = self._cluster, self._process.own_address, bool(self._config.tls_cert)
+        cluster, own = self._cluster, self._process.own_address
         while cluster is not None and self._config.advertise and not lead.over.is_set():
             if not own.reached:
                 await own.try_reaching(cluster.address)
             elif not silence.deserted(server.tables):
-                await own.try_holding(cluster.address, tls=tls)
-            elif await _is_cut_off(server, own, cluster.address, tls=tls):
+                await own.try_holding(cluster.address)
+            elif await _is_cut_off(server, own, cluster.address):
                 suspect = f"why {cluster.address} (--advertise) refuses connections or is gone"
                 self._step_down(server.tables, lead, suspect)
             pause_s = CHECK_S if own.reached else RETRY_S
@@ -502,11 +504,11 @@ def _exit_now() -> None:
     signal.raise_signal(signal.SIGTERM)
 
 
-async def _is_cut_off(server: Server, own: OwnAddress, address: str, *, tls: bool) -> bool:
+async def _is_cut_off(server: Server, own: OwnAddress, address: str) -> bool:
     """In a flood, the server itself hangs up early, so a hang-up needs a second look then."""
     admission = server.admission
     before = admission.evicted, admission.turned_away
     refused = await own.refuses(address)
     if refused and before != (admission.evicted, admission.turned_away):
-        refused = await own.refuses_to_answer(address, tls=tls)
+        refused = await own.refuses_to_answer(address)
     return refused and silence.none_connected(server.tables)

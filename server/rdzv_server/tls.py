@@ -9,15 +9,13 @@ from typing import Any, cast
 
 from rdzv_proto import certificates
 from rdzv_proto.auth import certificate_digest, check_private
+from rdzv_proto.framing import Opening, sniff
 
 TLS_HEADER_BYTES = 5
 """A TLS record begins with its type, two bytes of version and two of length."""
 
 RECORD_BYTES_MAX = 1 << 14
 """A record holds at most this much data, so a larger read only allocates more."""
-
-_PROXY_HEADERS = (b"PROXY", b"\r\n\r\n\0")
-"""The two versions of the PROXY protocol begin like this."""
 
 RECORD_TYPES = range(20, 25)
 """Any other first byte is not TLS, and the length behind it would mean nothing."""
@@ -153,7 +151,7 @@ class TlsConnection(ssl.SSLObject):
             self._header += part
             if len(self._header) < TLS_HEADER_BYTES:
                 return
-            if self._header in _PROXY_HEADERS:
+            if sniff(self._header) is Opening.PROXY:
                 raise _refusal("PROXY_HEADER_BEFORE_TLS", "turn off the proxy's send-proxy")
             if self._header[0] not in RECORD_TYPES:
                 raise _refusal("CLIENT_WITHOUT_TLS", "the client does not speak TLS")

@@ -9,7 +9,7 @@ from rdzv.torch.inprocess.patience import LEFT_IDLE, PREMATURE
 from tests.elastic.job import Job
 from tests.kit.cluster import Cluster
 from tests.kit.processes import kill, succeed
-from tests.kit.wait import TIMEOUT_S, until
+from tests.kit.wait import TIMEOUT_S
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 

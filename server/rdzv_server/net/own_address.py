@@ -12,7 +12,7 @@ import socket
 import ssl
 import time
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 from rdzv_server.background import SingleFlight
 
@@ -37,26 +37,29 @@ TRIAL_S = 60.0
 """An address that answers, but drops silent connections, is tried again this often."""
 
 
-def _greeting(*, tls: bool) -> bytes:
-    """The server answers this without a token. Any answer will do, so no handshake is completed."""
-    if not tls:
-        return b"GET / HTTP/1.0\r\n\r\n"
+Probe = Literal["connect", "wait", "speak"]
+"""What to do at the address. A hang-up shows only if the probe waits or speaks."""
+
+
+def _client_hello(host: str) -> bytes:
+    """A proxy may route by the name in it."""
     output = ssl.MemoryBIO()
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     with contextlib.suppress(ssl.SSLWantReadError):
-        client.wrap_bio(ssl.MemoryBIO(), output).do_handshake()
+        client.wrap_bio(ssl.MemoryBIO(), output, server_hostname=host).do_handshake()
     return output.read()
 
 
 class OwnAddress:
     """Remembers how the address has behaved, over all terms of this server."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, tls: bool) -> None:
+        self._tls = tls
         self.reached = False
         """It has once not refused, so a refusal means something."""
-        self._opening: bytes | None = None
-        """It has once not hung up after these bytes, which may be none. So a hang-up counts."""
+        self._probe: Probe = "connect"
+        """It has once not hung up on this one, so a hang-up counts."""
         self._answered: set[object] = set()
         """These have once accepted a connection. Silence at a name with one of them counts."""
         self._trial_at = -math.inf
@@ -70,43 +73,52 @@ class OwnAddress:
 
     async def refuses(self, address: str) -> bool:
         """Return True if every address behind HOST:PORT turns a connection away, or is gone."""
-        return await self._refuses(address, self._opening)
+        return await self._refuses(address, self._probe)
 
-    async def refuses_to_answer(self, address: str, *, tls: bool) -> bool:
+    async def refuses_to_answer(self, address: str) -> bool:
         """As `refuses`, but speak first. In a flood, the server closes silent connections."""
-        return await self._refuses(address, _greeting(tls=tls))
+        return await self._refuses(address, "speak")
 
-    async def try_holding(self, address: str, *, tls: bool) -> None:
-        """Find out whether it keeps a silent connection, or else answers one that speaks.
+    async def try_holding(self, address: str) -> None:
+        """Find a probe that it does not hang up on. A proxy that dies ends this at once.
 
-        A proxy that dies ends this at once.
+        With TLS, speaking is better. A proxy that routes by name keeps a silent connection itself,
+        even if it cannot reach the server.
         """
-        if self._opening == b"" or time.monotonic() < self._trial_at:
+        probes: list[Probe] = ["speak", "wait"] if self._tls else ["wait", "speak"]
+        best, other = probes
+        if self._probe == best or time.monotonic() < self._trial_at:
             return
-        for opening in (b"",) if self._opening else (b"", _greeting(tls=tls)):
-            if not await self._refuses(address, opening):
-                self._opening = opening if self._answered else None
+        for probe in [best] if self._probe == other else probes:
+            if not await self._refuses(address, probe):
+                self._probe = probe if self._answered else "connect"
                 break
-        self._trial_at = time.monotonic() + (RETRY_S if self._opening is None else TRIAL_S)
+        self._trial_at = time.monotonic() + (RETRY_S if self._probe == "connect" else TRIAL_S)
 
-    async def _refuses(self, address: str, opening: bytes | None) -> bool:
-        """With an `opening`, which may be empty, send it and wait for a hang-up."""
+    async def _refuses(self, address: str, probe: Probe) -> bool:
         host, _, port = address.rpartition(":")
         try:
-            attempt = self._all_refuse(host.strip("[]"), int(port), opening)
-            return await asyncio.wait_for(attempt, ANSWER_S if opening is None else HOLD_S)
+            attempt = self._all_refuse(host.strip("[]"), int(port), probe)
+            return await asyncio.wait_for(attempt, ANSWER_S if probe == "connect" else HOLD_S)
         except (OSError, ValueError, asyncio.TimeoutError):
             return False
+
+    def _opening(self, host: str, probe: Probe) -> bytes | None:
+        """The server answers without a token. Any answer will do, so no handshake is completed."""
+        if probe == "speak":
+            return _client_hello(host) if self._tls else b"GET / HTTP/1.0\r\n\r\n"
+        return b"" if probe == "wait" else None
 
     def _look_up(self, host: str, port: int) -> None:
         self._found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
 
-    async def _all_refuse(self, host: str, port: int, opening: bytes | None) -> bool:
+    async def _all_refuse(self, host: str, port: int, probe: Probe) -> bool:
         look_up = partial(self._look_up, host, port)
         if not self._found:
             await self._lookup.run(look_up)
         else:
             await self._lookup.refresh(look_up, CHECK_S)
+        opening = self._opening(host, probe)
         is_known = any(to in self._answered for *_, to in self._found)
         attempts = (
             self._is_dead(family, to, opening, is_known=is_known) for family, *_, to in self._found
@@ -129,6 +141,11 @@ class OwnAddress:
                 return False
             try:
                 await loop.sock_sendall(sock, opening)
-                return not await loop.sock_recv(sock, 1)
+                if not await loop.sock_recv(sock, 1):
+                    return True
             except ConnectionError:
                 return True
+            with contextlib.suppress(OSError):  # Otherwise each check would cost a handshake.
+                while self._tls and await loop.sock_recv(sock, 65_536):
+                    pass
+            return False

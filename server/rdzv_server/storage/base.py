@@ -74,7 +74,7 @@ class Lead:
     stepped_down: bool = False
     """It has ended so that another server can try."""
     has_no_successor: bool = False
-    """etcd has refused the last commit for a reason that would stop an election too."""
+    """etcd has refused the last commit for a reason that is likely to stop an election too."""
     over: asyncio.Event = field(default_factory=asyncio.Event)
     _changing: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 

@@ -12,6 +12,7 @@ import pytest
 
 from rdzv_server.config import Config
 from rdzv_server.net.admission import Admission
+from rdzv_server.net.own_address import OwnAddress
 from rdzv_server.process import STEP_DOWNS_PER_HOUR, Process, Term, _is_cut_off
 from rdzv_server.startup import Resources, ServerAccess
 from rdzv_server.storage.base import Cause, Lead, StorageError
@@ -31,7 +32,7 @@ async def test_a_deposed_leader_tells_systemd_and_pings_its_watchdog_before_etcd
     monkeypatch.setattr(Term, "_stand_by", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr("rdzv_server.startup._raise_nofile", lambda: 128)
     config = Config(port=free_port(), http_port="off", state="etcd://127.0.0.1:1/rdzv")
-    process = Process(config, ServerAccess(config), [], announced=True)
+    process = Process(config, ServerAccess(config), [], OwnAddress(tls=False), announced=True)
     resources = Resources(config)
     term = asyncio.create_task(Term(process, resources).run())
     try:
@@ -66,7 +67,7 @@ async def test_a_hang_up_of_the_own_address_counts_unless_a_flood_or_a_node_came
     server = Mock(admission=admission, tables=lab.core.tables)
     own = Mock(refuses=refuses, refuses_to_answer=AsyncMock(return_value=not answers))
     counts = meanwhile in ("a tool", "an expiry") or (meanwhile == "an eviction" and not answers)
-    assert await _is_cut_off(server, own, "proxy:1", tls=False) is counts
+    assert await _is_cut_off(server, own, "proxy:1") is counts
 
 
 BETWEEN_TERMS = """
@@ -103,7 +104,7 @@ async def test_used_up_step_downs_do_not_hold_a_leader_that_has_served_nodes(
     served_s: float, steps_down: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config, lead, lab = Config(), Lead(), Lab()
-    process = Process(config, ServerAccess(config), [])
+    process = Process(config, ServerAccess(config), [], OwnAddress(tls=False))
     process.stepped_down_at = [time.monotonic()] * STEP_DOWNS_PER_HOUR
     term = Term(process, Mock(connections_max=100, port=1))
     beat_all(lab, [lab.node("a")], served_s)
@@ -127,8 +128,8 @@ async def test_the_leader_of_a_full_etcd_steps_down_only_for_a_reason_that_lasts
     assert term._process.stepped_down_at == ([] if steps_down_at is None else [steps_down_at])
 
 
-@pytest.mark.parametrize("cause", ["full", "alarm", "io"])
-async def test_only_an_alarm_of_etcd_rules_a_successor_out_until_the_next_commit(
+@pytest.mark.parametrize("cause", ["full", "alarm", "access", "io"])
+async def test_only_a_refusal_of_etcd_rules_a_successor_out_until_the_next_commit(
     cause: Cause,
 ) -> None:
     lead, commit = Lead(), Mock(side_effect=[StorageError("refused", cause), None])

@@ -126,7 +126,7 @@ class EtcdStore:
             self._commit(changes)
             self._lead.has_no_successor = False
         except StorageError as error:
-            self._lead.has_no_successor = error.cause in ("full", "alarm")
+            self._lead.has_no_successor = error.cause in ("full", "alarm", "access")
             if error.cause == "access":  # If all are refused, only this leader keeps jobs alive.
                 text = f"{error}; or stop this server, if etcd accepts a standby"
                 raise StorageError(text, error.cause) from error

@@ -12,6 +12,10 @@ from rdzv_proto.framing import Opening, sniff
 from rdzv_server.net import own_address
 
 
+def plain() -> own_address.OwnAddress:
+    return own_address.OwnAddress(tls=False)
+
+
 async def test_a_lookup_that_hangs_is_not_repeated_and_keeps_no_loop_from_ending(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -25,7 +29,7 @@ async def test_a_lookup_that_hangs_is_not_repeated_and_keeps_no_loop_from_ending
 
     monkeypatch.setattr(socket, "getaddrinfo", hangs)
     monkeypatch.setattr(own_address, "ANSWER_S", 0.01)
-    own = own_address.OwnAddress()
+    own = plain()
     for _ in range(3):
         assert not await own.refuses("leader:29500")
     assert began.wait(30)
@@ -37,8 +41,8 @@ async def test_a_lookup_that_hangs_is_not_repeated_and_keeps_no_loop_from_ending
 
 async def test_a_proxy_that_has_always_hung_up_on_silent_connections_shows_nothing() -> None:
     async with await asyncio.start_server(lambda _, out: out.close(), "127.0.0.1", 0) as proxy:
-        own, address = own_address.OwnAddress(), f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        await own.try_holding(address, tls=False)
+        own, address = plain(), f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        await own.try_holding(address)
         assert not await own.refuses(address)
     assert await own.refuses(address)
 
@@ -46,7 +50,7 @@ async def test_a_proxy_that_has_always_hung_up_on_silent_connections_shows_nothi
 async def test_a_failed_lookup_neither_counts_as_reaching_nor_hides_a_refusal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    own, down = own_address.OwnAddress(), socket.gaierror(socket.EAI_AGAIN, "Try again")
+    own, down = plain(), socket.gaierror(socket.EAI_AGAIN, "Try again")
     async with await asyncio.start_server(lambda _, out: out.close(), "127.0.0.1", 0) as proxy:
         found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", proxy.sockets[0].getsockname())]
         monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=[down, found, down]))
@@ -70,7 +74,7 @@ async def test_an_address_that_vanishes_counts_only_if_it_has_answered_before(
     found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (f"10.0.0.{n}", 1)) for n in range(hosts)]
     monkeypatch.setattr(socket, "getaddrinfo", Mock(return_value=found))
     only_the_first = AsyncMock(side_effect=[None, *[OSError(errno.ENETUNREACH, "")] * hosts])
-    own, loop = own_address.OwnAddress(), Mock(sock_connect=only_the_first)
+    own, loop = plain(), Mock(sock_connect=only_the_first)
     names = {name: getattr(asyncio, name) for name in ("wait_for", "gather", "TimeoutError")}
     monkeypatch.setattr(own_address, "asyncio", Mock(get_running_loop=lambda: loop, **names))
     monkeypatch.setattr(own_address, "ANSWER_S", 30 if has_answered else 0.05)
@@ -85,10 +89,10 @@ async def test_an_address_that_was_silent_at_first_is_tried_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(own_address, "RETRY_S", 0.0)
-    own, is_dead = own_address.OwnAddress(), AsyncMock(side_effect=TimeoutError)
+    own, is_dead = plain(), AsyncMock(side_effect=TimeoutError)
     monkeypatch.setattr(own, "_is_dead", is_dead)
     for _ in range(2):
-        await own.try_holding("127.0.0.1:1", tls=False)
+        await own.try_holding("127.0.0.1:1")
     assert is_dead.call_count == 2
 
 
@@ -105,7 +109,7 @@ async def test_an_answer_tells_a_flooded_server_from_a_proxy_that_hangs_up(
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
         address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        assert await own_address.OwnAddress().refuses_to_answer(address, tls=tls) is not forwards
+        assert await own_address.OwnAddress(tls=tls).refuses_to_answer(address) is not forwards
 
 
 async def test_a_hang_up_counts_if_a_flood_has_always_closed_the_silent_connections() -> None:
@@ -117,6 +121,20 @@ async def test_a_hang_up_counts_if_a_flood_has_always_closed_the_silent_connecti
         writer.close()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
-        own, address = own_address.OwnAddress(), f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        await own.try_holding(address, tls=False)
+        own, address = plain(), f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+        await own.try_holding(address)
         assert [await own.refuses(address) for _ in range(2)] == [False, True]
+
+
+async def test_a_proxy_that_routes_by_name_shows_whether_it_reaches_the_server() -> None:
+    reaches = iter([True, True, False])
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if b"localhost" in await reader.read(4096) and next(reaches):
+            writer.write(b"an answer")
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
+        own, port = own_address.OwnAddress(tls=True), proxy.sockets[0].getsockname()[1]
+        await own.try_holding(f"localhost:{port}")
+        assert [await own.refuses(f"localhost:{port}") for _ in range(2)] == [False, True]

@@ -178,7 +178,7 @@ class Link:
         """SIGTERM has arrived, whoever handles it."""
         self.killed_itself = False
         """The script has sent itself SIGTERM, and believes that it is dead."""
-        self.may_stop_on_signal = False
+        self.got_any_signal = False
         """Any signal has arrived with which people ask a script to save and stop."""
         self._interrupted = False
         """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
@@ -220,7 +220,7 @@ class Link:
         return self._interrupted or self._passed_on
 
     @property
-    def got_signal(self) -> bool:
+    def must_stop(self) -> bool:
         return self.signalled or self.asked_to_stop
 
     @property
@@ -498,7 +498,7 @@ class Link:
                 raise Interrupted(TERMINATED)
 
     def _on_signals(self, numbers: bytes) -> None:
-        self.may_stop_on_signal |= not {signal.SIGTERM, *PASSED_ON}.isdisjoint(numbers)
+        self.got_any_signal |= not {signal.SIGTERM, *PASSED_ON}.isdisjoint(numbers)
         self._interrupted |= signal.SIGINT in numbers
         self._passed_on |= self._agent_stops and not PASSED_ON.isdisjoint(numbers)
         self._sigterms += numbers.count(signal.SIGTERM)

@@ -342,9 +342,9 @@ class _Trainer(Ordinary):
         link.read_signals()  # The script's handler may have been faster than the link's thread.
         self._exit_if_killed(error)
         self._fail_if_idle_newcomer(error)
-        if is_success(error) or (error is None and link.got_signal):
+        if is_success(error) or (error is None and link.must_stop):
             # The others may be in a collective, and would never complete.
-            self._end(Did.EXIT, "it got a signal" if link.may_stop_on_signal else "")
+            self._end(Did.EXIT, "it got a signal" if link.got_any_signal else "")
         elif error is None:
             self._gate.exit_if_swallowed()
             with contextlib.suppress(WorldEnded):
@@ -381,7 +381,7 @@ class _Trainer(Ordinary):
 
     def _fail_if_idle_newcomer(self, error: BaseException | None) -> None:
         """It has probably found no data. If it counted as finished, the job could end."""
-        if is_success(error) and self._is_idle_newcomer and not self._link.got_signal:
+        if is_success(error) and self._is_idle_newcomer and not self._link.must_stop:
             self._end(Did.FAIL, EXITED_IDLE)
             raise SystemExit(f"rdzv: {EXITED_IDLE}") from error
 
