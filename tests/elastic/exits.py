@@ -152,15 +152,17 @@ def ends_its_steps_on_a_signal(**_: object) -> None:
 
 def trains_to_its_own_last_step(**_: object) -> None:
     model, progress = torch.nn.Linear(1, 1), {"step": 0}
-    optimizer = torch.optim.SGD(model.parameters())
+    optimizer, signals = torch.optim.SGD(model.parameters()), list[int]()
+    signal.signal(signal.SIGUSR1, lambda number, _: signals.append(number))
     for world in elastic(model, optimizer, progress):
         with world:
-            while progress["step"] < int(os.environ["STEPS"]):
+            while progress["step"] < int(os.environ["STEPS"]) and not signals:
                 dist.all_reduce(torch.zeros(1))
                 optimizer.step()
                 progress["step"] += 1
                 report("step", pid=os.getpid())
                 time.sleep(PACE_S)
+            report("completed")
 
 
 def skips_its_restore(**_: object) -> None:
@@ -191,8 +193,8 @@ def saves_beside_an_idle_newcomer(**_: object) -> None:
 def _save_with_a_higher_tally(world: World) -> None:
     """gloo counts messages too. With three ranks, `monitored_barrier` would have this effect."""
     unanswered, stay = dist.irecv(torch.zeros(1), 1), vars(world._trainer)["_link"].stay
-    idle = until(lambda: stay.idle_peer, TIMEOUT_S, "the newcomer's tally comes")
-    assert sum(tally().values()) > sum(idle.tally.values())
+    peer = until(lambda: stay.early_peer, TIMEOUT_S, "the newcomer's tally comes")
+    assert sum(tally().values()) > sum(peer.tally.values())
     stays(lambda: not stay.over, 0.5, "the world lasts")
     report("saved", is_answered=unanswered.is_completed())
 

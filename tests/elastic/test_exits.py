@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from rdzv.torch.inprocess.patience import LEFT_IDLE, PREMATURE
+from rdzv.torch.inprocess.patience import LEFT_IDLE, LEFT_ON_SIGNAL, PREMATURE
 from tests.elastic.job import Job
 from tests.kit.cluster import Cluster
 from tests.kit.processes import kill, succeed
@@ -99,7 +99,7 @@ def test_a_signal_to_the_worker_alone_does_not_take_it_out_of_the_job(cluster: C
 
 
 @pytest.mark.parametrize("role", ["trains_to_its_own_last_step", "skips_its_restore"])
-def test_a_newcomer_that_completes_the_block_too_early_fails_alone(
+def test_a_newcomer_that_completes_the_block_too_early_leaves_alone(
     cluster: Cluster, role: str
 ) -> None:
     job = Job(cluster, "1:2", conf={"last_call_timeout": "0.1"})
@@ -111,6 +111,27 @@ def test_a_newcomer_that_completes_the_block_too_early_fails_alone(
     first.wait_for("step", count=len(first.events("step")) + 1)
     assert len({event["pid"] for event in first.events("step")}) == 1
     assert PREMATURE not in first.log
+
+
+@pytest.mark.parametrize("is_alone", [True, False])
+def test_a_worker_that_completes_the_block_on_a_signal_finishes_only_with_the_others(
+    cluster: Cluster, is_alone: bool
+) -> None:
+    job, steps = Job(cluster, "2"), {"STEPS": str(10**9)}
+    early, late = [job.add("exits:trains_to_its_own_last_step", environment=steps) for _ in "ab"]
+    pids = [node.wait_for("step", timeout_s=2 * TIMEOUT_S)["pid"] for node in (early, late)]
+    kill(pids[0], signal.SIGUSR1)
+    if is_alone:
+        early.error(2 * TIMEOUT_S)
+        assert LEFT_ON_SIGNAL in early.log
+        job.add("exits:trains_to_its_own_last_step", environment=steps).wait_for(
+            "step", timeout_s=2 * TIMEOUT_S
+        )
+        assert late.last("step")["pid"] == pids[1]
+    else:
+        early.wait_for("completed")
+        kill(pids[1], signal.SIGUSR1)
+        succeed([early, late])
 
 
 def test_a_newcomer_without_a_step_does_not_disturb_the_last_save(cluster: Cluster) -> None:

@@ -55,7 +55,7 @@ class Do(_Kind):
     REPORT_SAVE = "report_save"
     """Say so if the ranks are writing a distributed checkpoint."""
     COMPARE = "compare"
-    """The node in `text` is idle. Break the world if this worker gets beyond its `tally`."""
+    """The node in `text` has completed the loop. Break the world on getting beyond its `tally`."""
     STAND_BY = "stand_by"
     """The job goes on without this node."""
     FINISH = "finish"
@@ -95,8 +95,8 @@ class Did(_Kind):
     """A collective failed."""
     COMPLETE = "complete"
     """It has reached the end of the loop's body."""
-    IDLE = "idle"
-    """It is a newcomer, and has done so without a step."""
+    TALLY = "tally"
+    """It may have done so too early: after a signal, or as a newcomer without a step."""
     EXIT = "exit"
     """It has left the loop on purpose, and does not wait for the others. It has a text only if a
     signal was the cause.

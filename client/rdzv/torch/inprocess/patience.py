@@ -25,6 +25,11 @@ RETRIES_MAX = 6
 NEWCOMER_RETRIES_MAX = 3
 """A newcomer gives up sooner, in case it is the cause."""
 
+EARLY_RETRIES_MAX = 2
+"""A worker that completes the block before the others gets a second try. If all have had a signal,
+only a step apart, they then end together.
+"""
+
 RETRY_DELAYS_S = {2: 5.0, 4: 8.0, 5: 16.0}
 """The wait before a world, by the number of failed ones, if the last could not connect. Otherwise a
 name server's hiccup would use up all tries at once. A wait at either limit would help nobody.
@@ -57,11 +62,16 @@ PREMATURE = (
     "this worker has joined a running job, and completed the loop without a step. That is right "
     "only if the others have no step left either"
 )
-"""The others may be in a long final save, so the newcomer fails only once they have missed it."""
+"""The others may be in a long final save, so the newcomer leaves only once they have missed it."""
 
 LEFT_IDLE = (
-    "this worker has joined a running job and completed the loop without a step, but the other "
-    "ranks went on. Compare its arguments and its data with those of the other nodes"
+    "its worker completed the loop without a step, but the other ranks went on. Compare its "
+    "arguments and its data with those of the other nodes"
+)
+
+LEFT_ON_SIGNAL = (
+    "its worker got a signal and completed the loop, but the other ranks went on. To stop the "
+    "job, let all ranks agree on the last step"
 )
 
 EXITED_IDLE = (

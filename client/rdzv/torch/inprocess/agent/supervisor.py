@@ -25,7 +25,6 @@ from rdzv.torch.inprocess.agent.endings import (
     check_workers,
 )
 from rdzv.torch.inprocess.agent.entry import EntryDeadline, Limit
-from rdzv.torch.inprocess.agent.idlers import Idlers
 from rdzv.torch.inprocess.agent.joins import BackgroundJoin
 from rdzv.torch.inprocess.agent.network.monitor import NetworkMonitor
 from rdzv.torch.inprocess.agent.pool import Pool
@@ -42,6 +41,7 @@ from rdzv.torch.inprocess.agent.shapes import (
     workers_of,
 )
 from rdzv.torch.inprocess.agent.stopping import Stopping
+from rdzv.torch.inprocess.agent.tallies import TallyRelay
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
 from rdzv.torch.inprocess.patience import (
     AGREE_S,
@@ -318,7 +318,7 @@ class Supervisor:
         generation.lifetime.over.then(pool.wake)
         asked = self._server.await_key(generation, PAUSE_KEY)
         state = self._server.await_key(generation, state_key(pool))
-        idlers = Idlers(self._server, generation, pool, self._node.client.options.node_id)
+        tallies = TallyRelay(self._server, generation, pool, self._node.client.options.node_id)
         entry: list[Latch[msg.AnyReply]] = []
         self._completion = None
 
@@ -329,7 +329,7 @@ class Supervisor:
                 self._entry.is_needed &= not isinstance(state.value, msg.KvValue)
                 self._note_entry(generation, entry)
                 self._report_up(generation)
-                idlers.serve()
+                tallies.serve()
                 self._complete(generation)
                 return bool(generation.over or pool.first(Did.BREAK))
 

@@ -32,7 +32,7 @@ from rdzv.torch.inprocess.worker.gap import COLLECTIVES, Gap, refusal, refuse_sa
 from rdzv.torch.inprocess.worker.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.worker.sleep import Sleep
 from rdzv.torch.inprocess.worker.subgroups import Subgroups
-from rdzv.torch.inprocess.worker.tally import break_if_ahead, report_if_idle
+from rdzv.torch.inprocess.worker.tally import break_if_ahead, report_if_doubted
 from rdzv.torch.port import LOOPBACK
 from rdzv.torch.store_sockets import CONNECT_S, OPEN_TIMEOUT, await_listener, shut_down
 
@@ -429,9 +429,9 @@ class Groups:
                         link.tell(Did.GIVE_UP, "gloo does not return from a broken collective")
                 elif busy and self._nccl and not stay.over and (error := self._nccl_error()):
                     link.break_world(error, stay)
-                elif busy and stay.idle_peer and (self._nccl or sleep.is_in_gloo):
-                    break_if_ahead(link, stay, stay.idle_peer)
-                report_if_idle(link, stay)
+                elif busy and stay.early_peer and (self._nccl or sleep.is_in_gloo):
+                    break_if_ahead(link, stay, stay.early_peer)
+                report_if_doubted(link, stay)
             with link.changed:
                 link.changed.wait(WATCH_S)
 

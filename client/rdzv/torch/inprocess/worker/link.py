@@ -105,9 +105,9 @@ class Stay:
     reports_step: bool = False
     last: Order | None = None
     """The order that names the last step."""
-    idle_since: float = math.inf
-    """When this newcomer completed the block without a step, until the agent has been told."""
-    idle_peer: Order | None = None
+    doubted_at: float = math.inf
+    """When it completed the block, if that may be too early and the agent has yet to be told."""
+    early_peer: Order | None = None
 
     @property
     def all_steps(self) -> int:
@@ -231,8 +231,8 @@ class Link:
     def tell(self, what: Did, text: str = "", stay: Stay | None = None) -> None:
         self._channel.send(Update(what, (stay or self.stay).number, printable(text)))
 
-    def tell_idle(self, stay: Stay, tally: Tally) -> None:
-        self._channel.send(Update(Did.IDLE, stay.number, tally=tally))
+    def tell_tally(self, stay: Stay, tally: Tally) -> None:
+        self._channel.send(Update(Did.TALLY, stay.number, tally=tally))
 
     def leave(self, reason: str) -> None:
         self._called_leave = True
@@ -535,7 +535,7 @@ class Link:
             case Do.REPORT_STEP:
                 stay.reports_step = True
             case Do.COMPARE:
-                stay.idle_peer = order
+                stay.early_peer = order
             case Do.STAND_BY:
                 self._stand_by()
             case Do.REPORT_SAVE:

@@ -41,7 +41,13 @@ from rdzv.torch.inprocess.patches.checkpoints import (
 )
 from rdzv.torch.inprocess.patches.compiled import forget_world
 from rdzv.torch.inprocess.patches.loaders import overlook_loaders, protect_loaders
-from rdzv.torch.inprocess.patience import EXITED_IDLE, LEFT_IDLE, PREMATURE
+from rdzv.torch.inprocess.patience import (
+    EARLY_RETRIES_MAX,
+    EXITED_IDLE,
+    LEFT_IDLE,
+    LEFT_ON_SIGNAL,
+    PREMATURE,
+)
 from rdzv.torch.inprocess.signals import sigterm
 from rdzv.torch.inprocess.signals.warm_up import (
     is_rebuilding,
@@ -217,8 +223,8 @@ class _Trainer(Ordinary):
         self._connected_in = math.inf
         """The first world in which this worker has reached the others."""
         self._restored_in: Stay | None = None
-        self._idle_in: Stay | None = None
-        """The last world whose block it has completed before its very first step."""
+        self._doubt = ""
+        """Why it may have completed this world's block too early."""
         self._world: World | None = None
         self._generators, self._splits, self._seeds = StepGenerators(), Splits(), Seeds()
         link.counts_steps = parts is not None and bool(parts.optimizers)
@@ -406,7 +412,9 @@ class _Trainer(Ordinary):
             raise RuntimeError(cut_short)
         if is_idle and self._is_idle_newcomer:
             log.warning("rdzv: %s", PREMATURE)
-            self._idle_in, stay.idle_since = stay, time.monotonic()
+            self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
+        elif self._link.got_any_signal:
+            self._doubt, stay.doubted_at = LEFT_ON_SIGNAL, time.monotonic()
         if self._groups.gap.await_completion(self._link.complete):
             self._warn_at_the_end()
             self._end(Did.DETACH)
@@ -495,19 +503,17 @@ class _Trainer(Ordinary):
 
     def _begin_world(self) -> World | None:
         link, parts = self._link, self._parts
-        was_idle = self._idle_in is link.stay
         with link.changed:
             stay = link.enter()
             if link.outdated:
                 self._state.version, link.outdated = min(self._state.version, OUTDATED), False
+        self._leave_if_too_early(stay)
         forget_world(stay.environment)
         if stay.environment and not self._began:
             check_worker_count()
         # A world that ended without a fault is the only sign that a stateless script is not new.
         proven = self._connected_in < link.first_try
         established = self._state.version > BUILT or (self._state.version == BUILT and proven)
-        if was_idle and stay.retries:
-            raise RuntimeError(LEFT_IDLE)
         check_failures(stay.retries, stay.reason, is_new=not established)
         try:
             self._gate.check()
@@ -539,6 +545,13 @@ class _Trainer(Ordinary):
         else:
             return None if self.is_ordinary else world
         return None
+
+    def _leave_if_too_early(self, stay: Stay) -> None:
+        """A restart would not help, and a failure could end the job."""
+        doubt, self._doubt = self._doubt, ""
+        if doubt and stay.retries >= EARLY_RETRIES_MAX:
+            self._link.leave(doubt)
+            self._link.pause(for_good=True)
 
     def _give_up(self, reason: str, *, may_save: bool) -> None:
         """Ask for a restart, and wait for torchrun's signal."""

@@ -1,7 +1,7 @@
-"""Proves that a newcomer has left the block too early, by the number of its collectives.
+"""Proves that a worker has completed the block too early, by the number of its collectives.
 
-It may have completed the block without a step because it lacks its data, or because it has come
-during the last save. Only in the first case does another rank begin a collective that it has not.
+A newcomer without a step may lack its data, or have come during the last save. A worker that got a
+signal may have stopped alone, or with all. Only in the first cases do the others go on calling.
 """
 
 import contextlib
@@ -29,15 +29,15 @@ def tally() -> Tally:
     return counts
 
 
-def report_if_idle(link: Link, stay: Stay) -> None:
-    """Do the newcomer's part. The caller must ask again and again."""
-    if time.monotonic() >= stay.idle_since + SETTLE_S and not is_any_save_under_way():
-        stay.idle_since = math.inf
-        link.tell_idle(stay, tally())
+def report_if_doubted(link: Link, stay: Stay) -> None:
+    """The caller must ask again and again."""
+    if time.monotonic() >= stay.doubted_at + SETTLE_S and not is_any_save_under_way():
+        stay.doubted_at = math.inf
+        link.tell_tally(stay, tally())
 
 
-def break_if_ahead(link: Link, stay: Stay, idle: Order) -> None:
+def break_if_ahead(link: Link, stay: Stay, peer: Order) -> None:
     """gloo also counts messages between two ranks, so there the worker must be waiting, too."""
     own = tally()
-    if any(own.get(group, 0) > count for group, count in idle.tally.items()):
-        link.break_world(f"{idle.text} has completed the block without a step", stay)
+    if any(own.get(group, 0) > count for group, count in peer.tally.items()):
+        link.break_world(f"{peer.text} has completed the loop too early", stay)

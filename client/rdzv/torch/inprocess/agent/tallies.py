@@ -1,4 +1,4 @@
-"""Carries the tally of a newcomer that has completed the block without a step to all workers."""
+"""Carries the tally of a worker that may have completed the block too early to all workers."""
 
 import msgspec
 
@@ -9,24 +9,24 @@ from rdzv.torch.inprocess.agent.requests import Requests
 from rdzv.torch.inprocess.channel import Did, Do, Order, Tally
 from rdzv_proto.messages import KvValue
 
-IDLE_KEY = "rdzv/elastic/idle"
-"""The newcomer's agent sets this key of the generation. All nodes wait for it."""
+TALLY_KEY = "rdzv/elastic/tally"
+"""That worker's agent sets this key of the generation. All nodes wait for it."""
 
 
-class Idlers:
+class TallyRelay:
     """Serves one generation."""
 
     def __init__(self, server: Requests, generation: Generation, pool: Pool, node_id: str) -> None:
         self._server, self._generation, self._pool = server, generation, pool
         self._node_id = node_id
-        self._news = server.await_key(generation, IDLE_KEY)
+        self._news = server.await_key(generation, TALLY_KEY)
         self._has_told = self._has_passed_on = False
 
     def serve(self) -> None:
-        if not self._has_told and (found := self._pool.first(Did.IDLE)):
+        if not self._has_told and (found := self._pool.first(Did.TALLY)):
             self._has_told = True
             value = msgspec.msgpack.encode((self._node_id, found[1].tally))
-            self._server.ask(operations.kv_set(self._generation.fence, IDLE_KEY, value))
+            self._server.ask(operations.kv_set(self._generation.fence, TALLY_KEY, value))
         if not self._has_passed_on and isinstance(news := self._news.value, KvValue):
             self._has_passed_on = True
             name, tally = msgspec.msgpack.decode(news.value, type=tuple[str, Tally])
