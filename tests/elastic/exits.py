@@ -16,6 +16,7 @@ import uvloop
 
 from rdzv.torch import elastic
 from rdzv.torch.inprocess.signals import sigterm
+from rdzv.torch.inprocess.worker.sleep import STUCK_S
 from rdzv.torch.inprocess.worker.tally import tally
 from rdzv.torch.inprocess.worker.world import World
 from tests.elastic.trainer import PACE_S
@@ -165,6 +166,20 @@ def trains_to_its_own_last_step(**_: object) -> None:
             report("completed")
 
 
+def exits_on_a_signal_and_leaves_a_child(**_: object) -> None:
+    """The child keeps gloo's sockets open, so the exit is as silent as it may be on NCCL."""
+    signals: list[int] = []
+    signal.signal(signal.SIGUSR1, lambda number, _: signals.append(number))
+    for world in elastic():
+        with world:
+            report("world", pid=os.getpid())
+            while not signals:
+                dist.all_reduce(torch.zeros(1))
+                time.sleep(PACE_S)
+            os.posix_spawnp("sleep", ["sleep", str(4 * TIMEOUT_S)], os.environ)
+            sys.exit(0)
+
+
 def skips_its_restore(**_: object) -> None:
     for world in elastic():
         with world:
@@ -195,7 +210,7 @@ def _save_with_a_higher_tally(world: World) -> None:
     unanswered, stay = dist.irecv(torch.zeros(1), 1), vars(world._trainer)["_link"].stay
     peer = until(lambda: stay.early_peer, TIMEOUT_S, "the newcomer's tally comes")
     assert sum(tally().values()) > sum(peer.tally.values())
-    stays(lambda: not stay.over, 0.5, "the world lasts")
+    stays(lambda: not stay.over, 2 * STUCK_S, "the world lasts")
     report("saved", is_answered=unanswered.is_completed())
 
 

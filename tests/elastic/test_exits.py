@@ -134,6 +134,14 @@ def test_a_worker_that_completes_the_block_on_a_signal_finishes_only_with_the_ot
         succeed([early, late])
 
 
+def test_the_others_notice_an_exit_that_closes_no_connection(cluster: Cluster) -> None:
+    job = Job(cluster, "2")
+    early, late = [job.add("exits:exits_on_a_signal_and_leaves_a_child") for _ in "ab"]
+    kill(early.wait_for("world", timeout_s=2 * TIMEOUT_S)["pid"], signal.SIGUSR1)
+    late.logs("has left the loop too early")
+    assert "can be replaced" in early.error()
+
+
 def test_a_newcomer_without_a_step_does_not_disturb_the_last_save(cluster: Cluster) -> None:
     job = Job(cluster, "1:2", conf={"last_call_timeout": "0.1"})
     first = job.add("exits:saves_beside_an_idle_newcomer")

@@ -42,7 +42,7 @@ from rdzv_proto.messages import (
 log = logging.getLogger("rdzv")
 
 PROBE_S = 300.0
-"""torch's workers try to connect for this long by default."""
+"""torch's workers try to connect for this long by default. Only a failure is followed longer."""
 
 REFUSED_S = 60.0
 """Refused connections are reported after this long. Importing torch and a model takes less."""
@@ -98,6 +98,12 @@ class ReportFilter:
     @property
     def reported(self) -> bool:
         return self._reported is not None
+
+    @property
+    def has_raised_alarm(self) -> bool:
+        """The server shows the job as stuck, until another report says otherwise."""
+        last = self._reported
+        return last is not None and bool(last.error) and not last.refused
 
     def take(self, after_s: float, outcome: Outcome) -> Outcome | None:
         """Return the outcome to report, if any. `after_s` is the age of the generation."""
@@ -177,7 +183,8 @@ class Probe:
             self._follow_server()
             if self._after_s() >= attempt_at_s:
                 known = known or self._found_workers()
-                probing = probing and not self._probed(wake) and self._after_s() < PROBE_S
+                probing = probing and not self._probed(wake)
+                probing &= self._after_s() < PROBE_S or self._filter.has_raised_alarm
                 attempt_at_s = self._after_s() + pause_s
                 pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
             if self.workers_starting:

@@ -34,7 +34,9 @@ waits 5 s for a hello.
 """
 
 TRIAL_S = 60.0
-"""An address that answers, but drops silent connections, is tried again this often."""
+"""The better probe is tried again at least this often. At first it is tried sooner, because a proxy
+needs some seconds to notice a new leader.
+"""
 
 
 Probe = Literal["connect", "wait", "speak"]
@@ -62,7 +64,7 @@ class OwnAddress:
         """It has once not hung up on this one, so a hang-up counts."""
         self._answered: set[object] = set()
         """These have once accepted a connection. Silence at a name with one of them counts."""
-        self._trial_at = -math.inf
+        self._trial_at, self._trial_s = -math.inf, RETRY_S
         self._lookup = SingleFlight[None]("rdzv-own-address")  # Without DNS, it takes 30 s.
         self._found: list[Any] = []
         """The last answer of the name server."""
@@ -93,7 +95,9 @@ class OwnAddress:
             if not await self._refuses(address, probe):
                 self._probe = probe if self._answered else "connect"
                 break
-        self._trial_at = time.monotonic() + (RETRY_S if self._probe == "connect" else TRIAL_S)
+        self._trial_at = time.monotonic() + self._trial_s
+        if self._probe != "connect":
+            self._trial_s = min(2 * self._trial_s, TRIAL_S)
 
     async def _refuses(self, address: str, probe: Probe) -> bool:
         host, _, port = address.rpartition(":")

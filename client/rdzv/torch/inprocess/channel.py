@@ -55,7 +55,7 @@ class Do(_Kind):
     REPORT_SAVE = "report_save"
     """Say so if the ranks are writing a distributed checkpoint."""
     COMPARE = "compare"
-    """The node in `text` has completed the loop. Break the world on getting beyond its `tally`."""
+    """The node in `text` has left the loop. Break the world on getting beyond its `tally`."""
     STAND_BY = "stand_by"
     """The job goes on without this node."""
     FINISH = "finish"
@@ -96,7 +96,7 @@ class Did(_Kind):
     COMPLETE = "complete"
     """It has reached the end of the loop's body."""
     TALLY = "tally"
-    """It may have done so too early: after a signal, or as a newcomer without a step."""
+    """It may have left the block too early. The others compare its `tally` with their own."""
     EXIT = "exit"
     """It has left the loop on purpose, and does not wait for the others. It has a text only if a
     signal was the cause.

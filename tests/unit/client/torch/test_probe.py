@@ -300,12 +300,25 @@ def test_the_probe_ends_with_its_generation_even_in_the_middle_of_an_attempt(
 
 
 @pytest.mark.usefixtures("quick")
+@pytest.mark.parametrize(("outcome", "limit"), [(REFUSED, "PROBE_S"), (TIMEOUT, "UP_S")])
 def test_the_probe_ends_after_its_own_limit(
-    monkeypatch: pytest.MonkeyPatch, start: Start, silent: Endpoint
+    monkeypatch: pytest.MonkeyPatch, start: Start, outcome: Outcome, limit: str
 ) -> None:
-    monkeypatch.setattr(probe, "PROBE_S", 0.2)
-    _, one = start(silent)
+    monkeypatch.setattr(probe, limit, 0.2)
+    monkeypatch.setattr(probe, "attempt", mock.Mock(return_value=outcome))
+    _, one = start(Endpoint("127.0.0.1", 1))
     until(lambda: over(one), PATIENCE_S, "the probe ends")
+
+
+@pytest.mark.usefixtures("quick")
+def test_a_failure_is_taken_back_when_the_firewall_opens_late(
+    monkeypatch: pytest.MonkeyPatch, server: FakeServer, start: Start
+) -> None:
+    monkeypatch.setattr(probe, "PROBE_S", 0.0)
+    monkeypatch.setattr(probe, "REPEATED", 1)
+    monkeypatch.setattr(probe, "attempt", mock.Mock(side_effect=[TIMEOUT, TIMEOUT, REACHED]))
+    start(Endpoint("127.0.0.1", 1))
+    assert [server.wait_for(msg.MasterProbe, n).error for n in (1, 2)] == ["timed out", ""]
 
 
 @pytest.mark.usefixtures("quick")

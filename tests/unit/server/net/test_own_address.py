@@ -126,15 +126,19 @@ async def test_a_hang_up_counts_if_a_flood_has_always_closed_the_silent_connecti
         assert [await own.refuses(address) for _ in range(2)] == [False, True]
 
 
-async def test_a_proxy_that_routes_by_name_shows_whether_it_reaches_the_server() -> None:
-    reaches = iter([True, True, False])
+async def test_a_proxy_that_routes_by_name_shows_whether_it_reaches_the_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(own_address, "RETRY_S", 0.0)
+    reaches = iter([False, True, True, False])  # At first, it has yet to notice the new leader.
 
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if b"localhost" in await reader.read(4096) and next(reaches):
-            writer.write(b"an answer")
-        writer.close()
+    async def is_dead(_family: int, _to: object, opening: bytes, **_: bool) -> bool:
+        own._answered.add("proxy")
+        return bool(opening) and not (b"localhost" in opening and next(reaches))
 
-    async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
-        own, port = own_address.OwnAddress(tls=True), proxy.sockets[0].getsockname()[1]
-        await own.try_holding(f"localhost:{port}")
-        assert [await own.refuses(f"localhost:{port}") for _ in range(2)] == [False, True]
+    own, found = own_address.OwnAddress(tls=True), [(socket.AF_INET, 0, 0, "", ("127.0.0.1", 1))]
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(return_value=found))
+    monkeypatch.setattr(own, "_is_dead", is_dead)
+    for _ in range(2):
+        await own.try_holding("localhost:1")
+    assert [await own.refuses("localhost:1") for _ in range(2)] == [False, True]

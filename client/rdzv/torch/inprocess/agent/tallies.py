@@ -1,4 +1,4 @@
-"""Carries the tally of a worker that may have completed the block too early to all workers."""
+"""Carries the tally of a worker that may have left the block too early to all workers."""
 
 import msgspec
 

@@ -429,8 +429,9 @@ class Groups:
                         link.tell(Did.GIVE_UP, "gloo does not return from a broken collective")
                 elif busy and self._nccl and not stay.over and (error := self._nccl_error()):
                     link.break_world(error, stay)
-                elif busy and stay.early_peer and (self._nccl or sleep.is_in_gloo):
-                    break_if_ahead(link, stay, stay.early_peer)
+                elif busy and stay.early_peer:
+                    is_waiting = sleep.is_waiting(time.monotonic())
+                    break_if_ahead(link, stay, stay.early_peer, is_waiting=is_waiting)
                 report_if_doubted(link, stay)
             with link.changed:
                 link.changed.wait(WATCH_S)

@@ -78,6 +78,7 @@ from rdzv.torch.inprocess.worker.link import Interrupted, Link, Stay, WorldEnded
 from rdzv.torch.inprocess.worker.ordinary import Load, Ordinary
 from rdzv.torch.inprocess.worker.release import release_old_world
 from rdzv.torch.inprocess.worker.stateless import exit_stateless, without_cleanup
+from rdzv.torch.inprocess.worker.tally import report_tally
 from rdzv.torch.inprocess.worker.transfers import Transfers
 from rdzv.torch.inprocess.worker.world import World
 
@@ -578,6 +579,8 @@ class _Trainer(Ordinary):
         if how is not Did.DETACH:
             overlook_loaders()
             self._groups.never_abort()
+        if how is Did.EXIT:
+            report_tally(self._link, self._link.stay)
         self._link.tell(how, text)
         if how is Did.FAIL:
             self._link.await_second_signal()

@@ -31,11 +31,15 @@ class Sleep:
     def __init__(self, thread: int) -> None:
         self._thread = thread
         self._cpu_s = self._since = 0.0
+        self._looked_at = self._worked_at = -math.inf
 
-    @property
-    def is_in_gloo(self) -> bool:
+    def is_waiting(self, now: float) -> bool:
+        """Return True if all recent looks have found it in a call that may wait for a peer."""
         top = sys._current_frames().get(self._thread)
-        return top is not None and _communicates(top)
+        if top is None or not _communicates(top) or now > self._looked_at + STUCK_S:
+            self._worked_at = now
+        self._looked_at = now
+        return now > self._worked_at + STUCK_S
 
     def is_stuck(self, now: float) -> bool:
         cpu_s = time.clock_gettime(time.pthread_getcpuclockid(self._thread))

@@ -1,7 +1,8 @@
-"""Proves that a worker has completed the block too early, by the number of its collectives.
+"""Proves that a worker has left the block too early, by the number of its collectives.
 
 A newcomer without a step may lack its data, or have come during the last save. A worker that got a
 signal may have stopped alone, or with all. Only in the first cases do the others go on calling.
+That must be proved even if it exits: NCCL may not notice, and a child may keep gloo's sockets open.
 """
 
 import contextlib
@@ -19,25 +20,31 @@ SETTLE_S = 1.0
 """A save in the background still has collectives to call. Its thread shows within this time."""
 
 
-def tally() -> Tally:
+def tally(backend: str = "") -> Tally:
     """The groups of one split share a name, so their ranks are part of the key."""
     counts = {}
-    for group in list(c10d._world.pg_map):
+    for group, (backends, _) in list(c10d._world.pg_map.items()):
         with contextlib.suppress(KeyError, RuntimeError):  # It is half built, or does not count.
             key = repr((group.group_name, list(c10d._world.pg_group_ranks[group])))
-            counts[zlib.crc32(key.encode())] = group._get_sequence_number_for_group()
+            if backend in backends:
+                counts[zlib.crc32(key.encode())] = group._get_sequence_number_for_group()
     return counts
 
 
-def report_if_doubted(link: Link, stay: Stay) -> None:
-    """The caller must ask again and again."""
-    if time.monotonic() >= stay.doubted_at + SETTLE_S and not is_any_save_under_way():
+def report_tally(link: Link, stay: Stay) -> None:
+    if not is_any_save_under_way():
         stay.doubted_at = math.inf
         link.tell_tally(stay, tally())
 
 
-def break_if_ahead(link: Link, stay: Stay, peer: Order) -> None:
-    """gloo also counts messages between two ranks, so there the worker must be waiting, too."""
-    own = tally()
+def report_if_doubted(link: Link, stay: Stay) -> None:
+    """The caller must ask again and again."""
+    if time.monotonic() >= stay.doubted_at + SETTLE_S:
+        report_tally(link, stay)
+
+
+def break_if_ahead(link: Link, stay: Stay, peer: Order, *, is_waiting: bool) -> None:
+    """gloo also counts messages between two ranks, so it proves nothing while this one works."""
+    own = tally("" if is_waiting else "nccl")
     if any(own.get(group, 0) > count for group, count in peer.tally.items()):
-        link.break_world(f"{peer.text} has completed the loop too early", stay)
+        link.break_world(f"{peer.text} has left the loop too early", stay)

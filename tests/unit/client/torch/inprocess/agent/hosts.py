@@ -1,6 +1,7 @@
 """Real supervisors, whose workers a test plays."""
 
 import select
+from typing import Any
 
 from rdzv.torch.inprocess.agent.joins import BackgroundJoin
 from rdzv.torch.inprocess.agent.pool import Pool
@@ -38,8 +39,8 @@ class Host:
         if rank:
             assert self.gets(Do.NUMBER).local_rank == rank
 
-    def say(self, what: Did, text: str = "", steps: int | None = None) -> None:
-        self._channel.send(Update(what, self.world, text, steps))
+    def say(self, what: Did, text: str = "", steps: int | None = None, **more: Any) -> None:
+        self._channel.send(Update(what, self.world, text, steps, **more))
 
     def gets(self, what: Do) -> Order:
         order = self._channel.receive()

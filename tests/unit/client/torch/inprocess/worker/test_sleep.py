@@ -83,6 +83,23 @@ def test_a_thread_that_has_run_since_is_not_stuck(monkeypatch: pytest.MonkeyPatc
     assert not any(sleep.is_stuck(now) for now in (0, 1e6))
 
 
+@pytest.mark.parametrize(
+    ("looks", "waits"),
+    [("www", False), ("wwww", True), ("ww-ww", False), ("ww...ww", False), ("-wwww", True)],
+)
+def test_a_thread_waits_only_if_every_look_of_a_second_finds_it_so(
+    monkeypatch: pytest.MonkeyPatch, looks: str, waits: bool
+) -> None:
+    """Each sign is a look that finds it waiting (w) or working (-), or no look (.)."""
+    sleep, found = Sleep(threading.get_ident()), Mock()
+    monkeypatch.setattr("rdzv.torch.inprocess.worker.sleep._communicates", found)
+    for number, look in enumerate(looks):
+        if look != ".":
+            found.return_value = look == "w"
+            is_waiting = sleep.is_waiting(number * 0.4 * STUCK_S)
+    assert is_waiting is waits
+
+
 def test_only_an_operator_of_a_collective_counts() -> None:
     def inside(operator: object) -> Any:
         return Mock(f_code=Mock(co_filename=torch._ops.__file__), f_locals={"self": operator})
