@@ -134,7 +134,7 @@ class Node:
     @property
     def store_lost(self) -> bool:
         """True if workers still want to connect to a store that ended with its server."""
-        return self.store_ended and self._probe is not None and self._probe.workers_starting
+        return self.store_ended and self._probe is not None and self._probe.workers_need_store
 
     @property
     def store_ended(self) -> bool:

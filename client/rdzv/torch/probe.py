@@ -143,10 +143,13 @@ class Probe:
         self._find = find or (lambda: workers.find(str(generation.fence)))
         self._began = time.monotonic()
         self._filter, self._instance = ReportFilter(), engine.instance
+        self._first_instance = engine.instance
         self._over: Latch[bool] = Latch()
         self._started: WorkersStarted | None = None
         self._starting: set[int] = set()
         """The process ids of the workers that have not connected yet."""
+        self._unconfirmed = False
+        """They have, but a server that hangs accepts connections too. It must still answer."""
         self._unnamed: bool | None = None
         """True while workers without a visible rank start, as those of `elastic_launch` do."""
         self._thread = LazyThread("rdzv-probe", self._main)
@@ -158,6 +161,11 @@ class Probe:
     def workers_starting(self) -> bool:
         """True if some workers run, but have not connected to their store yet."""
         return bool(self._starting or self._unnamed)
+
+    @property
+    def workers_need_store(self) -> bool:
+        """True if some workers may not have had an answer from the store on the server."""
+        return self.workers_starting or self._unconfirmed
 
     def cancel(self) -> None:
         """Ask the thread to end. This never blocks, and any thread may call it repeatedly."""
@@ -231,11 +239,13 @@ class Probe:
             self._unnamed = workers.no_child_connected(self._master.port)
             return
         try:
-            self._starting = workers.unconnected(self._starting, self._master.port)
+            starting = workers.unconnected(self._starting, self._master.port)
         except OSError:  # A worker has exited, or there is no /proc.
             self._starting = set()
             return
-        if not self._starting:
+        self._unconfirmed = not starting
+        self._starting = starting
+        if not starting:
             self._submit(WorkersUp(fence=self._generation.fence))
 
     def _probed(self, wake: socket.socket) -> bool:
@@ -292,6 +302,8 @@ class Probe:
         self._engine.submit(report, lambda reply: self._answered(report, reply))
 
     def _answered(self, report: AnyRequest, reply: AnyReply) -> None:
+        if isinstance(report, WorkersUp) and self._engine.instance == self._first_instance:
+            self._unconfirmed = False
         if isinstance(reply, Error):  # the generation has ended, or the server is older
             self._engine.log.log(
                 logging.DEBUG, "rdzv[%s] %s: %s", self._generation.run, report.op, reply.message

@@ -9,6 +9,7 @@ import contextlib
 import functools
 import logging
 import math
+import numbers
 import os
 import time
 from collections.abc import Callable, Iterable
@@ -219,4 +220,4 @@ def _number(rate: object) -> float:
     """An optimizer may have no rate, or one for each layer."""
     if isinstance(rate, torch.Tensor) and rate.numel() == 1:
         return float(rate.item())
-    return float(rate) if isinstance(rate, int | float) else 0.0
+    return float(rate) if isinstance(rate, numbers.Real) else 0.0

@@ -207,6 +207,16 @@ def test_a_wrong_rate_in_a_tensor_is_corrected_as_a_tensor(monkeypatch: pytest.M
     assert group["lr"].item() == 0.5
 
 
+def test_a_rate_from_a_table_of_numpy_is_compared(monkeypatch: pytest.MonkeyPatch) -> None:
+    Pair(monkeypatch)
+    running, new = with_rate(0.5, "memory")[0], with_rate(0.5, "peer")[0]
+    for rates, rate in ((running, 0.5), (new, 100.0)):
+        rates._parts.optimizers[0].param_groups[0]["lr"] = torch.tensor([rate]).numpy()[0]
+    running.note_step(1)
+    with pytest.raises(ValueError, match="100"):
+        new.note_step(1)
+
+
 def test_rates_that_come_too_late_are_compared_at_the_next_step(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
