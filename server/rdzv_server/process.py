@@ -284,9 +284,7 @@ class Term:
             if lead.stepped_down:
                 self._process.gave_up_at = time.monotonic()
 
-    def _step_down(
-        self, tables: Tables, lead: Lead, suspect: str, *, is_full: bool = False
-    ) -> None:
+    def _step_down(self, tables: Tables, lead: Lead, suspect: str) -> None:
         """Give up leadership, because no node reaches this server. They may reach another."""
         process, now = self._process, time.monotonic()
         recent = [at for at in process.stepped_down_at if at > now - 3600]
@@ -295,7 +293,7 @@ class Term:
             self._unreached_since = now
         self._unreached_at = now
         is_early = now < self._unreached_since + FULL_ETCD_STAYS_S
-        if lead.over.is_set() or ((is_full or lead.has_no_successor) and is_early):
+        if lead.over.is_set() or (lead.has_no_successor and is_early):
             return
         if len(recent) < STEP_DOWNS_PER_HOUR or silence.has_served(tables):
             process.stepped_down_at = [*recent, now]
@@ -315,9 +313,9 @@ class Term:
                 await own.try_holding(cluster.address)
             elif await _is_cut_off(server, own, cluster.address):
                 suspect = f"why {cluster.address} (--advertise) refuses connections or is gone"
-                is_full = await cluster.refuses_elections()
+                await server.try_storing()  # A full etcd would elect no other.
                 if silence.none_connected(server.tables):
-                    self._step_down(server.tables, lead, suspect, is_full=is_full)
+                    self._step_down(server.tables, lead, suspect)
             pause_s = CHECK_S if own.reached else RETRY_S
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(lead.over.wait(), pause_s)

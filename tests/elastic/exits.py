@@ -21,7 +21,7 @@ from rdzv.torch.inprocess.worker.tally import tally
 from rdzv.torch.inprocess.worker.world import World
 from tests.elastic.trainer import PACE_S
 from tests.kit.roles import report
-from tests.kit.wait import TIMEOUT_S, stays, until
+from tests.kit.wait import TIMEOUT_S, until
 
 SLOW_DESTRUCTOR_S = 0.2
 """This is longer than all exit handlers take."""
@@ -180,6 +180,22 @@ def exits_on_a_signal_and_leaves_a_child(**_: object) -> None:
             sys.exit(0)
 
 
+def counts_epochs_over_its_files(**_: object) -> None:
+    model, progress = torch.nn.Linear(1, 1), {"epoch": 0}
+    optimizer = torch.optim.SGD(model.parameters())
+    for world in elastic(model, optimizer, progress):
+        with world:
+            wrapped = torch.nn.parallel.DistributedDataParallel(model)
+            while progress["epoch"] < 90:
+                for _batch in range(int(os.environ["STEPS"])):
+                    wrapped(torch.ones(1)).sum().backward()
+                    optimizer.step()
+                    report("step", pid=os.getpid(), epoch=progress["epoch"])
+                    time.sleep(PACE_S)
+                progress["epoch"] += 1
+            dist.destroy_process_group()
+
+
 def skips_its_restore(**_: object) -> None:
     for world in elastic():
         with world:
@@ -206,11 +222,14 @@ def saves_beside_an_idle_newcomer(**_: object) -> None:
 
 
 def _save_with_a_higher_tally(world: World) -> None:
-    """gloo counts messages too. With three ranks, `monitored_barrier` would have this effect."""
+    """gloo counts messages too, as when rank 0 collects a result from each of three ranks."""
     unanswered, stay = dist.irecv(torch.zeros(1), 1), vars(world._trainer)["_link"].stay
     peer = until(lambda: stay.early_peer, TIMEOUT_S, "the newcomer's tally comes")
     assert sum(tally().values()) > sum(peer.tally.values())
-    stays(lambda: not stay.over, 2 * STUCK_S, "the world lasts")
+    slow_rank: torch.futures.Future[None] = torch.futures.Future()
+    threading.Timer(2 * STUCK_S, slow_rank.set_result, [None]).start()
+    slow_rank.wait()
+    world.check()
     report("saved", is_answered=unanswered.is_completed())
 
 

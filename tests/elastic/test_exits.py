@@ -113,6 +113,19 @@ def test_a_newcomer_that_completes_the_block_too_early_leaves_alone(
     assert PREMATURE not in first.log
 
 
+def test_a_rank_0_without_data_does_not_pass_its_epochs_on(cluster: Cluster) -> None:
+    job, role, files = Job(cluster, "2"), "exits:counts_epochs_over_its_files", str(10**9)
+    lost, other = (job.add(role, {"rank": rank}, environment={"STEPS": files}) for rank in "01")
+    other.wait_for("step", timeout_s=2 * TIMEOUT_S)
+    lost.kill()
+    idle = job.add(role, {"rank": "0"}, environment={"STEPS": "0"})
+    idle.error(3 * TIMEOUT_S)
+    assert LEFT_IDLE in idle.log
+    good = job.add(role, {"rank": "0"}, environment={"STEPS": files})
+    assert good.wait_for("step", timeout_s=2 * TIMEOUT_S)["epoch"] == 0
+    assert len({event["pid"] for event in other.events("step")}) == 1
+
+
 @pytest.mark.parametrize("is_alone", [True, False])
 def test_a_worker_that_completes_the_block_on_a_signal_finishes_only_with_the_others(
     cluster: Cluster, is_alone: bool

@@ -100,10 +100,9 @@ class ReportFilter:
         return self._reported is not None
 
     @property
-    def has_raised_alarm(self) -> bool:
-        """The server shows the job as stuck, until another report says otherwise."""
-        last = self._reported
-        return last is not None and bool(last.error) and not last.refused
+    def is_failing(self) -> bool:
+        """The server then shows the job as stuck, until another report says otherwise."""
+        return self._failures > 0
 
     def take(self, after_s: float, outcome: Outcome) -> Outcome | None:
         """Return the outcome to report, if any. `after_s` is the age of the generation."""
@@ -192,12 +191,14 @@ class Probe:
             if self._after_s() >= attempt_at_s:
                 known = known or self._found_workers()
                 probing = probing and not self._probed(wake)
-                probing &= self._after_s() < PROBE_S or self._filter.has_raised_alarm
+                probing &= self._after_s() < PROBE_S or self._filter.is_failing
                 attempt_at_s = self._after_s() + pause_s
                 pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
             if self.workers_starting:
                 self._watch_workers()
                 self._over.wait(max(LOOK_S, LOOK_SHARE * self._after_s()))
+                if self._unconfirmed and attempt(self._master, wake, ping=True) == Outcome():
+                    self._unconfirmed = False  # A read-only server holds its other answers back.
             elif probing or not known:
                 self._over.wait(attempt_at_s - self._after_s())
             else:
@@ -243,7 +244,7 @@ class Probe:
         except OSError:  # A worker has exited, or there is no /proc.
             self._starting = set()
             return
-        self._unconfirmed = not starting
+        self._unconfirmed = not starting and bool(self._generation.store_port)
         self._starting = starting
         if not starting:
             self._submit(WorkersUp(fence=self._generation.fence))

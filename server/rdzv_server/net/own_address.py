@@ -44,7 +44,8 @@ Probe = Literal["connect", "wait", "speak"]
 
 
 def _client_hello(host: str) -> bytes:
-    """A proxy may route by the name in it."""
+    """A proxy may route by the name in it, which never has a final dot."""
+    host = host.rstrip(".")
     output = ssl.MemoryBIO()
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False

@@ -437,6 +437,10 @@ class Server:
             spent_s = self.pace.cpu() - began
             self.core.postpone(run, rest_after_tick_s(self._debts, run, spent_s, now))
 
+    async def try_storing(self) -> None:
+        """Jobs that only train cause no commit, so a failure of the storage would not show."""
+        await self._group_commit.try_storing()
+
     def _trouble(self, why: str) -> None:
         """Handle a failure of the storage, or its recovery if `why` is empty."""
         self.commits.failures += bool(why) and not self._health.read_only

@@ -30,10 +30,6 @@ Cause = Literal[
 ]
 
 
-NO_SUCCESSOR: tuple[Cause, ...] = ("full", "alarm", "access")
-"""If etcd refuses a leader for one of these, it would probably elect no other."""
-
-
 class StorageError(Exception):
     """A store failed. The message tells the operator in one line where, why and what to do."""
 
@@ -78,7 +74,7 @@ class Lead:
     stepped_down: bool = False
     """It has ended so that another server can try."""
     has_no_successor: bool = False
-    """etcd has refused the last commit for a cause in `NO_SUCCESSOR`."""
+    """etcd has refused the last commit for a reason that is likely to stop an election too."""
     over: asyncio.Event = field(default_factory=asyncio.Event)
     _changing: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 

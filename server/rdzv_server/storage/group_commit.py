@@ -43,6 +43,9 @@ RELEASE_S = 0.05
 lease need the turns in between, whatever the effects are.
 """
 
+TRIAL_S = 0.5
+"""A store refuses a commit at once. A slow one must not hold up a leader that steps down."""
+
 CLOSE_S = 2.0
 """Shutdown waits this long for the last commit, and again for the store to close."""
 
@@ -143,6 +146,13 @@ class GroupCommit:
     def waiting(self) -> list[list[Effect]]:
         """Return the waiting effects of each step. The caller may edit these lists in place."""
         return [effects for _, effects in self._waiting]
+
+    async def try_storing(self) -> None:
+        """Commit nothing, to learn whether the store works. A failure is handled as any other."""
+        if self._store is not None and not (self._closed or self._failed):
+            self._start()
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._idle.wait(), TRIAL_S)
 
     async def close(self) -> None:
         """Store what is left, within a time limit, and close the store."""

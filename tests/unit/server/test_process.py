@@ -16,7 +16,6 @@ from rdzv_server.net.own_address import OwnAddress
 from rdzv_server.process import STEP_DOWNS_PER_HOUR, Process, Term, _is_cut_off
 from rdzv_server.startup import Resources, ServerAccess
 from rdzv_server.storage.base import Cause, Lead, StorageError
-from rdzv_server.storage.etcd.cluster import Cluster
 from rdzv_server.storage.etcd.store import EtcdStore
 from rdzv_server.systemd import Notifier
 from tests.lab import Lab, beat_all
@@ -118,24 +117,15 @@ async def test_used_up_step_downs_do_not_hold_a_leader_that_has_served_nodes(
 @pytest.mark.parametrize(
     ("is_full", "every_s", "steps_down_at"), [(False, 5, 0), (True, 5, 30), (True, 20, None)]
 )
-@pytest.mark.parametrize("has_written", [False, True])
 async def test_the_leader_of_a_full_etcd_steps_down_only_for_a_reason_that_lasts(
-    monkeypatch: pytest.MonkeyPatch, is_full: bool, every_s: int, steps_down_at: int | None,
-    has_written: bool,
-) -> None:  # fmt: skip
+    monkeypatch: pytest.MonkeyPatch, is_full: bool, every_s: int, steps_down_at: int | None
+) -> None:
     term, lead = Mock(_process=Mock(stepped_down_at=[]), _unreached_at=-math.inf), Lead()
-    lead.has_no_successor = is_full and has_written
-    tables = Mock(read_only="a commit fails or hangs")
+    lead.has_no_successor = is_full
     for now in range(0, 100, every_s):
         monkeypatch.setattr("rdzv_server.process.time", Mock(monotonic=Mock(return_value=now)))
-        Term._step_down(term, tables, lead, "its proxy", is_full=is_full and not has_written)
+        Term._step_down(term, Mock(read_only="a commit fails or hangs"), lead, "its proxy")
     assert term._process.stepped_down_at == ([] if steps_down_at is None else [steps_down_at])
-
-
-@pytest.mark.parametrize("cause", [None, "full", "io"])
-async def test_a_quiet_leader_asks_etcd_whether_it_would_elect_another(cause: Cause | None) -> None:
-    call = AsyncMock(side_effect=cause and StorageError("refused", cause))
-    assert await Cluster.refuses_elections(Mock(_gateway=Mock(call=call))) is (cause == "full")
 
 
 @pytest.mark.parametrize("cause", ["full", "alarm", "access", "io"])

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 from rdzv_server import log
-from rdzv_server.storage.base import NO_SUCCESSOR, Lead, StorageError
+from rdzv_server.storage.base import Lead, StorageError
 from rdzv_server.storage.etcd.backup_renewal import renew_while_busy
 from rdzv_server.storage.etcd.election import POLL_S, Claim, Election, LeaderCallback
 from rdzv_server.storage.etcd.gateway import Gateway, pause
@@ -21,9 +21,6 @@ UNLOADABLE_S = 1.0
 """State that this server could not load is tried again after this long, so that another can win.
 With shards, even damaged state must not make it exit, because the other shards need it.
 """
-
-TRIAL_S = 0.5
-"""etcd refuses a write at once. A slow one must not hold up a leader that wants to step down."""
 
 
 class Cluster:
@@ -129,14 +126,6 @@ class Cluster:
             except StorageError as error:
                 on_trouble(str(error))
             await pause(POLL_S)
-
-    async def refuses_elections(self) -> bool:
-        """Try a campaign's first write. A leader of quiet jobs has no commit that would tell it."""
-        try:
-            await self._gateway.call("lease/grant", {"TTL": "1"}, TRIAL_S)
-        except StorageError as error:
-            return error.cause in NO_SUCCESSOR
-        return False
 
     async def resign(self) -> None:
         """Let another server lead at once."""

@@ -20,7 +20,7 @@ from typing import Any, NoReturn, TypeVar
 import msgspec
 
 from rdzv_server.storage import bundle
-from rdzv_server.storage.base import NO_SUCCESSOR, Changes, Lead, StorageError
+from rdzv_server.storage.base import Changes, Lead, StorageError
 from rdzv_server.storage.etcd.election import Claim
 from rdzv_server.storage.etcd.gateway import Gateway, encoded, first, range_end, value_of
 from rdzv_server.storage.etcd.owner import TIMEOUT_S, check_cluster, signature
@@ -126,7 +126,7 @@ class EtcdStore:
             self._commit(changes)
             self._lead.has_no_successor = False
         except StorageError as error:
-            self._lead.has_no_successor = error.cause in NO_SUCCESSOR
+            self._lead.has_no_successor = error.cause in ("full", "alarm", "access")
             if error.cause == "access":  # If all are refused, only this leader keeps jobs alive.
                 text = f"{error}; or stop this server, if etcd accepts a standby"
                 raise StorageError(text, error.cause) from error

@@ -360,21 +360,24 @@ def test_the_workers_of_the_agent_are_reported_once(
 
 
 @pytest.mark.usefixtures("quick")
-@pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.parametrize("answer", ["the store", "the server", "its successor"])
 def test_workers_have_their_store_only_once_its_server_has_answered_again(
-    monkeypatch: pytest.MonkeyPatch, client: Client, is_replaced: bool
+    monkeypatch: pytest.MonkeyPatch, client: Client, answer: str
 ) -> None:
+    last = REACHED if answer == "the store" else Outcome(probe.NO_ANSWER)
     monkeypatch.setattr(workers, "unconnected", lambda pids, port: set())
-    monkeypatch.setattr(probe, "attempt", mock.Mock(return_value=REACHED))
-    engine, found = mock.Mock(instance="hangs"), workers.Workers({1002: 0}, 1, 1)
-    one = Probe(client.join(), Endpoint("127.0.0.1", 1), engine, "node-3", lambda: found)
+    monkeypatch.setattr(probe, "attempt", mock.Mock(side_effect=[REACHED, last]))
+    engine, found = mock.Mock(instance="the server"), workers.Workers({1002: 0}, 1, 1)
+    generation = client.join()
+    monkeypatch.setattr(generation, "store_port", 1)
+    one = Probe(generation, Endpoint("127.0.0.1", 1), engine, "node-3", lambda: found)
     one.join(PATIENCE_S)
-    assert one.workers_need_store
-    engine.instance = "its successor" if is_replaced else "hangs"
-    report, answer = engine.submit.call_args.args
+    assert one.workers_need_store is (answer != "the store")
+    engine.instance = answer
+    report, reply = engine.submit.call_args.args
     assert isinstance(report, msg.WorkersUp)
-    answer(msg.Done())
-    assert one.workers_need_store is is_replaced
+    reply(msg.Done())
+    assert one.workers_need_store is (answer == "its successor")
 
 
 @pytest.mark.usefixtures("quick")

@@ -132,6 +132,17 @@ async def begun(disk: Disk, count: int) -> None:
 # --- waiting ----------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("error", [None, FULL])
+async def test_a_trial_shows_a_failure_that_no_change_has_met(
+    bench: Bench, disk: Disk, error: StorageError | None
+) -> None:
+    disk.finish_one(error)
+    await bench.commits.try_storing()
+    await until(lambda: bool(bench.troubles) if error else bench.commits.clean)
+    assert disk.begun[0] == {}
+    assert bench.troubles == ([str(error)] if error else [])
+
+
 async def test_effects_wait_for_their_commit(bench: Bench, disk: Disk) -> None:
     bench.take("reply", a=b"1")
     await begun(disk, 1)

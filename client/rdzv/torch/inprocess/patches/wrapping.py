@@ -5,6 +5,7 @@ torch's own hooks would not do. They are pickled with a model, or make torch com
 
 import contextlib
 import functools
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
@@ -72,6 +73,27 @@ def watch_waits() -> None:
     skip_code(wait.__code__)
     skip_code(wait_for_future.__code__)
     work.wait, future.wait = wait, wait_for_future
+
+
+@functools.cache
+def watch_messages() -> threading.Event:
+    """The result is set once this process has begun a message between two ranks."""
+    seen = threading.Event()
+
+    def watch(name: str) -> None:
+        method = getattr(torch.distributed.ProcessGroup, name)
+
+        def watched(*args: Any, **kwargs: Any) -> Any:
+            if not seen.is_set():
+                seen.set()
+            return method(*args, **kwargs)
+
+        skip_code(watched.__code__)
+        setattr(torch.distributed.ProcessGroup, name, watched)
+
+    for name in ("send", "recv", "recv_anysource", "monitored_barrier"):
+        watch(name)
+    return seen
 
 
 def _watch_errors(owner: object, name: str) -> None:

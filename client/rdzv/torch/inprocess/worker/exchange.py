@@ -201,6 +201,8 @@ class TrainingState:
         self.version = BUILT
         self.replicated_shard = ""
         """It is empty for a whole model, and for a shard that no other rank has."""
+        self.has_replica = False
+        """Another rank of the last world has the same weights."""
         self._own = self._origin = own_origin()
         self._parts: Parts | None = None
         self._capture: Capture | None = None
@@ -264,6 +266,7 @@ class TrainingState:
         self.version = newest if is_newest else max(newest, BUILT) + 1
         self._parts, self.has_begun = parts, True
         holders = [one.needs for one in offers].count(shard := parts.shard)
+        self.has_replica = holders > 1
         self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
         return ("peer" if received else "memory") if live else "checkpoint"
 

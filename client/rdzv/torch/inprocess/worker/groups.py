@@ -27,7 +27,7 @@ from rdzv.exits import is_unrelated_to_its_context
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.patches.checkpoints import kill_helper, pin_checkpoints
 from rdzv.torch.inprocess.patches.threads import ABANDON_S, abandon
-from rdzv.torch.inprocess.patches.wrapping import watch_waits
+from rdzv.torch.inprocess.patches.wrapping import watch_messages, watch_waits
 from rdzv.torch.inprocess.worker.gap import COLLECTIVES, Gap, refusal, refuse_saves
 from rdzv.torch.inprocess.worker.link import Link, Stay, WorldEnded
 from rdzv.torch.inprocess.worker.sleep import Sleep
@@ -242,6 +242,7 @@ class Groups:
             os.environ.update(NCCL_SETTINGS)
         else:
             watch_waits()
+            watch_messages()
         os.environ.pop(GLOO_LAZY, None)
         if dist.is_initialized():
             self._touch()
@@ -429,12 +430,17 @@ class Groups:
                         link.tell(Did.GIVE_UP, "gloo does not return from a broken collective")
                 elif busy and self._nccl and not stay.over and (error := self._nccl_error()):
                     link.break_world(error, stay)
-                elif busy and stay.early_peer:
-                    is_waiting = sleep.is_waiting(time.monotonic())
-                    break_if_ahead(link, stay, stay.early_peer, is_waiting=is_waiting)
+                elif busy and stay.early_peer and self._trusts_tally(sleep):
+                    break_if_ahead(link, stay, stay.early_peer, "nccl" if self._nccl else "")
                 report_if_doubted(link, stay)
             with link.changed:
                 link.changed.wait(WATCH_S)
+
+    def _trusts_tally(self, sleep: Sleep) -> bool:
+        """gloo also counts messages between two ranks, and the collectives of background saves."""
+        if self._nccl or not self._replaces_groups:
+            return self._nccl
+        return not watch_messages().is_set() and sleep.is_waiting(time.monotonic())
 
     def _nccl_error(self) -> str:
         for group in list(c10d._world.pg_map):

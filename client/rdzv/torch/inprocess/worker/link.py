@@ -19,7 +19,7 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import FrameType
-from typing import Literal, NoReturn
+from typing import Any, Literal, NoReturn
 
 from rdzv import children, interfaces, worker
 from rdzv.engine import forks
@@ -108,6 +108,8 @@ class Stay:
     doubted_at: float = math.inf
     """When it completed the block, if that may be too early and the agent has yet to be told."""
     early_peer: Order | None = None
+    group: Callable[[], Any] = field(default=lambda: None)
+    """Returns the default group. DDP keeps it open even if the script destroys it."""
 
     @property
     def all_steps(self) -> int:

@@ -8,6 +8,7 @@ import math
 import os
 import sys
 import time
+import weakref
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -520,6 +521,7 @@ class _Trainer(Ordinary):
             self._gate.check()
             self.is_ordinary = not self._groups.open(stay)
             self._connected_in = min(self._connected_in, stay.number)
+            stay.group = weakref.ref(dist.group.WORLD)
             link.tell(Did.CONNECT)
             world = World(self, stay.reason)
             if self.is_ordinary:
@@ -550,7 +552,12 @@ class _Trainer(Ordinary):
     def _leave_if_too_early(self, stay: Stay) -> None:
         """A restart would not help, and a failure could end the job."""
         doubt, self._doubt = self._doubt, ""
-        if doubt and stay.retries >= EARLY_RETRIES_MAX:
+        if not (doubt and stay.retries):
+            return
+        leaves = stay.retries >= EARLY_RETRIES_MAX
+        if self._state.has_replica and (doubt == LEFT_IDLE or not leaves):
+            self._state.version = TORN  # It may have counted all epochs on its way out.
+        if leaves:
             self._link.leave(doubt)
             self._link.pause(for_good=True)
 

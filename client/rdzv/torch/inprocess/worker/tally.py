@@ -16,6 +16,9 @@ from rdzv.torch.inprocess.channel import Order, Tally
 from rdzv.torch.inprocess.patches.checkpoints import is_any_save_under_way
 from rdzv.torch.inprocess.worker.link import Link, Stay
 
+DEFAULT = -1
+"""The key of the default group. That of any other is a checksum."""
+
 SETTLE_S = 1.0
 """A save in the background still has collectives to call. Its thread shows within this time."""
 
@@ -26,15 +29,19 @@ def tally(backend: str = "") -> Tally:
     for group, (backends, _) in list(c10d._world.pg_map.items()):
         with contextlib.suppress(KeyError, RuntimeError):  # It is half built, or does not count.
             key = repr((group.group_name, list(c10d._world.pg_group_ranks[group])))
+            number = DEFAULT if group is c10d._world.default_pg else zlib.crc32(key.encode())
             if backend in backends:
-                counts[zlib.crc32(key.encode())] = group._get_sequence_number_for_group()
+                counts[number] = group._get_sequence_number_for_group()
     return counts
 
 
 def report_tally(link: Link, stay: Stay) -> None:
     if not is_any_save_under_way():
-        stay.doubted_at = math.inf
-        link.tell_tally(stay, tally())
+        stay.doubted_at, counts = math.inf, tally()
+        if not counts and (destroyed := stay.group()) is not None:
+            with contextlib.suppress(RuntimeError):
+                counts[DEFAULT] = destroyed._get_sequence_number_for_group()
+        link.tell_tally(stay, counts)
 
 
 def report_if_doubted(link: Link, stay: Stay) -> None:
@@ -43,8 +50,8 @@ def report_if_doubted(link: Link, stay: Stay) -> None:
         report_tally(link, stay)
 
 
-def break_if_ahead(link: Link, stay: Stay, peer: Order, *, is_waiting: bool) -> None:
-    """gloo also counts messages between two ranks, so it proves nothing while this one works."""
-    own = tally("" if is_waiting else "nccl")
+def break_if_ahead(link: Link, stay: Stay, peer: Order, backend: str) -> None:
+    """Compare the groups of this backend, or all groups."""
+    own = tally(backend)
     if any(own.get(group, 0) > count for group, count in peer.tally.items()):
         link.break_world(f"{peer.text} has left the loop too early", stay)
