@@ -25,7 +25,7 @@ RETRIES_MAX = 6
 NEWCOMER_RETRIES_MAX = 3
 """A newcomer gives up sooner, in case it is the cause."""
 
-EARLY_RETRIES_MAX = 2
+EARLY_ENDS_MAX = 2
 """A worker that completes the block before the others gets a second try. If all have had a signal,
 only a step apart, they then end together.
 """

@@ -43,7 +43,7 @@ from rdzv.torch.inprocess.patches.checkpoints import (
 from rdzv.torch.inprocess.patches.compiled import forget_world
 from rdzv.torch.inprocess.patches.loaders import overlook_loaders, protect_loaders
 from rdzv.torch.inprocess.patience import (
-    EARLY_RETRIES_MAX,
+    EARLY_ENDS_MAX,
     EXITED_IDLE,
     LEFT_IDLE,
     LEFT_ON_SIGNAL,
@@ -225,8 +225,8 @@ class _Trainer(Ordinary):
         self._connected_in = math.inf
         """The first world in which this worker has reached the others."""
         self._restored_in: Stay | None = None
-        self._doubt = ""
-        """Why it may have completed this world's block too early."""
+        self._doubt, self._early_ends = "", 0
+        """Why it may have completed this world's block too early, and how often it has."""
         self._world: World | None = None
         self._generators, self._splits, self._seeds = StepGenerators(), Splits(), Seeds()
         link.counts_steps = parts is not None and bool(parts.optimizers)
@@ -554,7 +554,8 @@ class _Trainer(Ordinary):
         doubt, self._doubt = self._doubt, ""
         if not (doubt and stay.retries):
             return
-        leaves = stay.retries >= EARLY_RETRIES_MAX
+        self._early_ends += 1
+        leaves = self._early_ends >= EARLY_ENDS_MAX
         if self._state.has_replica and (doubt == LEFT_IDLE or not leaves):
             self._state.version = TORN  # It may have counted all epochs on its way out.
         if leaves:
