@@ -43,8 +43,10 @@ RELEASE_S = 0.05
 lease need the turns in between, whatever the effects are.
 """
 
-TRIAL_S = 0.5
-"""A store refuses a commit at once. A slow one must not hold up a leader that steps down."""
+TRIAL_S = 0.1
+"""A store refuses a commit at once. A slow one must not hold up a leader that steps down, because
+the nodes of an elastic job have only 0.4 s to return.
+"""
 
 CLOSE_S = 2.0
 """Shutdown waits this long for the last commit, and again for the store to close."""
