@@ -147,8 +147,8 @@ class Node:
             self._warned = True
             log.warning(
                 "rdzv[%s] the workers' store has ended with its server. Their process groups go "
-                "on, but a new one would fail or hang, and so would another init_process_group. "
-                "If the script has such a stage ahead, restart this node",
+                "on, but a new one would fail or hang, and another init_process_group would hang "
+                "until its timeout. If the script has such a stage ahead, restart this node",
                 self.client.options.run,
             )
 
