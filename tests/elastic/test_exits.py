@@ -107,6 +107,7 @@ def test_a_newcomer_that_completes_the_block_too_early_leaves_alone(
     first.wait_for("step", timeout_s=2 * TIMEOUT_S)
     newcomer = job.add(f"exits:{role}", environment={"STEPS": "0"})
     newcomer.error(3 * TIMEOUT_S)
+    assert PREMATURE in newcomer.log
     assert LEFT_IDLE in newcomer.log
     first.wait_for("step", count=len(first.events("step")) + 1)
     assert len({event["pid"] for event in first.events("step")}) == 1

@@ -438,9 +438,10 @@ class Groups:
 
     def _trusts_tally(self, sleep: Sleep) -> bool:
         """gloo also counts messages between two ranks, and the collectives of background saves."""
-        if self._nccl or not self._replaces_groups:
-            return self._nccl
-        return not watch_messages().is_set() and sleep.is_waiting(time.monotonic())
+        if self._nccl:
+            return True
+        has_only_collectives = self._replaces_groups and not watch_messages().is_set()
+        return has_only_collectives and sleep.is_waiting(time.monotonic())
 
     def _nccl_error(self) -> str:
         for group in list(c10d._world.pg_map):
