@@ -44,6 +44,7 @@ from rdzv.torch.inprocess.patches.loaders import overlook_loaders
 from rdzv.torch.inprocess.patience import PROGRESS_STEPS, SECOND_SIGNAL_S
 from rdzv.torch.inprocess.signals import sigterm
 from rdzv.torch.inprocess.signals.muting import Handlers, is_handled_in_c
+from rdzv.torch.inprocess.signals.received import Received
 from rdzv.torch.inprocess.signals.sigterm import TERMINATED
 from rdzv.torch.inprocess.signals.warm_up import defer_handlers, stop_wrapping
 from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup, last_words
@@ -63,9 +64,6 @@ LEAVER_SHARE = 2 / 3
 """A script that calls `leave` saves in `finally`. It is interrupted after this share of torchrun's
 shutdown timeout, so that the rest is left for that save.
 """
-
-PASSED_ON = {signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
-"""torchrun may stop its workers with one of these in place of SIGTERM."""
 
 ORPHAN_LOOK_S = 0.05
 """A worker without an agent exits this soon after its save."""
@@ -180,19 +178,13 @@ class Link:
         """SIGTERM has arrived, whoever handles it."""
         self.killed_itself = False
         """The script has sent itself SIGTERM, and believes that it is dead."""
-        self.got_any_signal = False
-        """Any signal has arrived with which people ask a script to save and stop."""
-        self._interrupted = False
-        """SIGINT has arrived. torchrun kills the workers soon after it has passed that on."""
+        self.signals = Received()
         self._stands_by = self._handles = self._called_leave = self._in_touch = False
         self._lacks_a_rank = False
-        self._sigterms = 0
         self._shutdown_s = SHUTDOWN_S
         """torchrun's timeout. The agent names the real one when it releases this worker."""
         self._handled_at = -math.inf
         """The script has handled a SIGTERM in its world, and may be acting on it."""
-        self._agent_stops = self._passed_on = False
-        """torchrun has passed another signal on, and sends no SIGTERM before it kills."""
         self.handlers = Handlers()
         self._signals_out, self._signals_in = socket.socketpair()
         self._signals_out.setblocking(False)
@@ -217,13 +209,8 @@ class Link:
         self._thread.start()
 
     @property
-    def asked_to_stop(self) -> bool:
-        """True if a signal other than SIGTERM may have made the script end its steps."""
-        return self._interrupted or self._passed_on
-
-    @property
     def must_stop(self) -> bool:
-        return self.signalled or self.asked_to_stop
+        return self.signalled or self.signals.ask_to_stop
 
     @property
     def ranks_of_node(self) -> range:
@@ -297,7 +284,7 @@ class Link:
     def complete(self) -> bool:
         """Wait for all workers to complete the loop. Return False if the world ends first."""
         self.tell(Did.COMPLETE)
-        self._idle(lambda: self._finished or self.stay.over or self.asked_to_stop)
+        self._idle(lambda: self._finished or self.stay.over or self.signals.ask_to_stop)
         return self._finished
 
     def close(self, *, failed: bool = False) -> None:
@@ -318,7 +305,7 @@ class Link:
         """Like the pool's, for a worker that a scheduler's SIGTERM has made fail by its loader."""
         with self.changed:
             if not self._released and sigterm.is_unhandled():
-                self.changed.wait_for(lambda: self._sigterms != 1, SECOND_SIGNAL_S)
+                self.changed.wait_for(lambda: self.signals.sigterms != 1, SECOND_SIGNAL_S)
 
     def forked(self) -> None:
         """A child, such as a data loader's, must not hide this process's death or act for it."""
@@ -351,7 +338,7 @@ class Link:
 
     def _may_be_stopping(self) -> bool:
         """A muted worker must not run the script's cleanup, so it waits for its signal."""
-        return self._passed_on and not self.handlers.are_muted
+        return self.signals.passed_on and not self.handlers.are_muted
 
     def _report_handler(self) -> None:
         """Tell the agent to leave SIGTERM to the script, once that has a handler for it."""
@@ -407,6 +394,8 @@ class Link:
                     self._follow(self._channel.receive() or self._exit_as_orphan())
                 else:
                     self._take_signals()
+                if all(one == self._signals_out.fileno() for one, _ in poller.poll(0)):
+                    self.signals.note_no_orders()
                 self.changed.notify_all()
                 if self._released and (self._terminated or (self._called_leave and self.signalled)):
                     self._terminate()
@@ -500,10 +489,7 @@ class Link:
                 raise Interrupted(TERMINATED)
 
     def _on_signals(self, numbers: bytes) -> None:
-        self.got_any_signal |= not {signal.SIGTERM, *PASSED_ON}.isdisjoint(numbers)
-        self._interrupted |= signal.SIGINT in numbers
-        self._passed_on |= self._agent_stops and not PASSED_ON.isdisjoint(numbers)
-        self._sigterms += numbers.count(signal.SIGTERM)
+        self.signals.note(numbers)
         if signal.SIGTERM in numbers:
             self._on_sigterm()
 
@@ -555,7 +541,7 @@ class Link:
         if order.what is Do.NUMBER:
             self.local_rank = order.local_rank
         elif order.what is Do.STOP:
-            self._agent_stops = True
+            self.signals.note_stop()
         elif order.what is Do.RELEASE:
             self._on_release(order)
         else:

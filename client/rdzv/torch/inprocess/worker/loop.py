@@ -352,7 +352,7 @@ class _Trainer(Ordinary):
         self._fail_if_idle_newcomer(error)
         if is_success(error) or (error is None and link.must_stop):
             # The others may be in a collective, and would never complete.
-            self._end(Did.EXIT, "it got a signal" if link.got_any_signal else "")
+            self._end(Did.EXIT, "it got a signal" if link.signals.any else "")
         elif error is None:
             self._gate.exit_if_swallowed()
             with contextlib.suppress(WorldEnded):
@@ -415,13 +415,13 @@ class _Trainer(Ordinary):
         if is_idle and self._is_idle_newcomer:
             log.warning("rdzv: %s", PREMATURE)
             self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
-        elif self._link.got_any_signal:
+        elif self._link.signals.any:
             self._doubt, stay.doubted_at = LEFT_ON_SIGNAL, time.monotonic()
         if self._groups.gap.await_completion(self._link.complete):
             self._warn_at_the_end()
             self._end(Did.DETACH)
             destroy_group_at_exit()
-        elif self._link.asked_to_stop:  # The link's thread may see the signal after this one.
+        elif self._link.signals.ask_to_stop:  # The link's thread may see it after this one.
             self._end(Did.EXIT)
 
     def _check_entered(self) -> None:

@@ -1,11 +1,67 @@
 """A worker's link to its agent."""
 
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
 
-from rdzv.torch.inprocess.channel import Did, Do, Order
+from rdzv import worker
+from rdzv.torch.inprocess.channel import Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.worker.link import Link, Stay
+from tests.kit.wait import TIMEOUT_S
+
+
+@pytest.fixture
+def ends(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Link, Channel[Update]]]:
+    """A link that has read no order yet, and the agent's end of it."""
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    monkeypatch.setenv(worker.FENCE, "")
+    with new_socket() as listener:
+        address = f"rdzv-test-{os.getpid()}"
+        listener.bind(f"\0{address}")
+        listener.listen()
+        link = Link(address, "gloo")
+        with closing(listener.accept()[0]) as agent:
+            own = link._channel.sock.fileno()
+            yield link, Channel(agent, Update)
+            link.close()
+            os.close(own)
+
+
+def await_order(link: Link, agent: Channel[Update], number: int) -> None:
+    agent.send(Order(Do.NUMBER, 0, local_rank=number))
+    with link.changed:
+        assert link.changed.wait_for(lambda: link.local_rank == number, TIMEOUT_S)
+
+
+def test_a_signal_counts_as_passed_on_even_if_it_overtakes_the_agents_word(
+    ends: tuple[Link, Channel[Update]],
+) -> None:
+    link, agent = ends
+    for order in (Do.REPORT_STEP, Do.STOP):
+        agent.send(Order(order, 0))
+    link._wake(signal.SIGINT)
+    link.read_signals()
+    link._thread.start()
+    await_order(link, agent, 1)
+    assert link.signals.passed_on
+
+
+def test_a_signal_from_before_the_agents_word_does_not_count_as_passed_on(
+    ends: tuple[Link, Channel[Update]],
+) -> None:
+    link, agent = ends
+    link._wake(signal.SIGUSR1)
+    link.read_signals()
+    link._thread.start()
+    await_order(link, agent, 1)
+    agent.send(Order(Do.STOP, 0))
+    await_order(link, agent, 2)
+    assert link.signals.any
+    assert not link.must_stop
 
 
 def test_a_first_try_is_remembered_even_if_the_main_thread_sees_only_its_retry() -> None:
