@@ -57,6 +57,11 @@ holds its clients for longer.
 HELLO_S = 5.0
 """A server that does not finish the hello in this time is stalled, or is not rdzv."""
 
+BUSY_HELLO_S = 20.0
+"""The hello timeout of a new client that a server has put off. That server is alive, and its
+welcome waits for up to two commits, which may be slow. Each new hello would queue behind them.
+"""
+
 SUSPECT_HELLO_S = 1.0
 """The hello timeout for a server that has just stopped answering, or a sixth of the lease if that
 is longer. Noticing the silence took half of the lease. A client that waited five more seconds for a
@@ -64,7 +69,9 @@ frozen leader would lose its session at the successor.
 """
 
 
-def hello_s(lease_s: float, *, suspect: bool) -> float:
+def hello_s(lease_s: float, *, suspect: bool, put_off: bool = False) -> float:
+    if put_off:
+        return BUSY_HELLO_S
     return max(SUSPECT_HELLO_S, lease_s / 6) if suspect else HELLO_S
 
 

@@ -86,6 +86,8 @@ class ClientSession:
         self._same_cluster = True
         self._hello_failed = False
         """The last attempt got a connection, but no welcome."""
+        self._server_was_busy = False
+        """The last hello was refused for now, and this client has no lease to lose."""
         self._hello_until: float | None = None
         self._resume: msg.Resume | None = None
         self._beats = Heartbeats()
@@ -188,7 +190,9 @@ class ClientSession:
         """Send the hello on a new connection. `ServerList` explains the two flags."""
         self._same_cluster = same_cluster
         self._prover = prover or Prover()
-        self._hello_s = min(hello_s(self.lease_s, suspect=suspect), self.reconnect.share_s)
+        put_off, self._server_was_busy = self._server_was_busy, False
+        patience_s = hello_s(self.lease_s, suspect=suspect, put_off=put_off)
+        self._hello_s = min(patience_s, self.reconnect.share_s)
         self._out = [self.wire.opened()]
         if not self._hello_failed:  # Otherwise the previous error is more useful.
             self.last_error = (
@@ -438,6 +442,7 @@ class ClientSession:
             return
         self.last_error = reply.message
         self._pause_s = reply.retry_after_ms / 1000
+        self._server_was_busy = reply.code == ErrorCode.SERVER_BUSY and self._resume is None
         if reply.code in (ErrorCode.SESSION_LOST, ErrorCode.UNKNOWN_EPOCH) and self._resume:
             self._session_gone(reply)
             self._send_hello(now)

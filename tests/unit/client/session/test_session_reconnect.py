@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.session.events import SessionState, StateChanged
-from rdzv.session.reconnect import GRACE_CAP_S, HELLO_S
+from rdzv.session.reconnect import BUSY_HELLO_S, GRACE_CAP_S, HELLO_S
 from rdzv_proto import codec
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
@@ -130,6 +130,24 @@ def test_a_worker_resumes_too_and_an_admin_never_does() -> None:
     admin.drop()
     ((_, again),) = admin.connect()
     assert again == msg.HelloAdmin(client="test")
+
+
+@pytest.mark.parametrize(("has_lease", "timeout_s"), [(False, BUSY_HELLO_S), (True, HELLO_S)])
+def test_a_new_client_waits_longer_for_a_server_that_was_busy(
+    driver: Driver, has_lease: bool, timeout_s: float
+) -> None:
+    if has_lease:
+        driver.welcome()
+        driver.drop()
+    ((hello_id, _),) = driver.connect()
+    driver.receive(hello_id, msg.Error(code=ErrorCode.SERVER_BUSY, message="a commit hangs"))
+    for expected_s in (timeout_s, HELLO_S):  # The server may have frozen since.
+        driver.hang_up()
+        driver.connect()
+        driver.advance(expected_s - 0.1)
+        assert not driver.wants_disconnect()
+        driver.advance(0.2)
+        assert driver.wants_disconnect()
 
 
 def test_an_unanswered_hello_times_out(driver: Driver) -> None:
