@@ -82,6 +82,7 @@ def test_a_replacement_without_its_data_does_not_end_a_job_of_a_fixed_size(
     idle = job.add("transfers:large", environment={"DATA": "empty"})
     assert idle.wait() == 1
     assert "called sys.exit() before its first step" in idle.log
+    assert not idle.events("cleanup")
     right = job.add("transfers:large")
     job.trains([healthy, right])
     assert healthy.starts == 1

@@ -1,5 +1,6 @@
 """A script whose weights are far larger than the buffers of a connection."""
 
+import atexit
 import contextlib
 import itertools
 import os
@@ -59,6 +60,7 @@ def large(**_: object) -> None:
             report("world", source=world.restored_from)
             ddp = DistributedDataParallel(model)
             if os.environ.get("DATA") == "empty":
+                atexit.register(report, "cleanup")
                 sys.exit()
             for number in itertools.count():
                 if signals:

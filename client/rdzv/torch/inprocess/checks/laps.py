@@ -48,6 +48,11 @@ class Laps:
         agreed = (abs(move) <= 1 and grown[path] >= self._steps > 0 for path, move in moves.items())
         return Jump(f"{far[0][-1]!r} from {last[far[0]]} to {now[far[0]]}", not any(agreed))
 
+    @property
+    def has_moved(self) -> bool:
+        """True if a counter has changed in this world."""
+        return self._read() != self._first
+
     def repeats(self, steps: int) -> bool:
         """Any thread may ask. Without counters, nothing shows that the script went back."""
         counters = self._read()

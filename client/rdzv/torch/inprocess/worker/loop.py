@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import sys
-import time
 import weakref
 from collections.abc import Iterator
 from datetime import timedelta
@@ -42,13 +41,7 @@ from rdzv.torch.inprocess.patches.checkpoints import (
 )
 from rdzv.torch.inprocess.patches.compiled import forget_world
 from rdzv.torch.inprocess.patches.loaders import overlook_loaders, protect_loaders
-from rdzv.torch.inprocess.patience import (
-    EARLY_ENDS_MAX,
-    EXITED_IDLE,
-    LEFT_IDLE,
-    LEFT_ON_SIGNAL,
-    PREMATURE,
-)
+from rdzv.torch.inprocess.patience import EXITED_IDLE
 from rdzv.torch.inprocess.signals import sigterm
 from rdzv.torch.inprocess.signals.warm_up import (
     is_rebuilding,
@@ -60,6 +53,7 @@ from rdzv.torch.inprocess.state.packing import Courier
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker import startup
 from rdzv.torch.inprocess.worker.connect import connect
+from rdzv.torch.inprocess.worker.early_end import EarlyEnds
 from rdzv.torch.inprocess.worker.exchange import (
     BUILT,
     OUTDATED,
@@ -215,9 +209,8 @@ class _Trainer(Ordinary):
         self._transfers = Transfers(link, device)
         self._courier = courier = Courier(device, self._gate.check, self._transfers.run)
         self._state, self._caches = TrainingState(courier), Caches(courier)
-        self._resumed = self._began = self._stepped = False
-        self._got_state = False
-        """A peer has once sent it the state."""
+        self._early = EarlyEnds(link, self._state)
+        self._resumed = self._began = False
         self.is_ordinary = False
         """The worker cannot be elastic, and goes on in one ordinary world."""
         self._rebuilds = False
@@ -225,8 +218,6 @@ class _Trainer(Ordinary):
         self._connected_in = math.inf
         """The first world in which this worker has reached the others."""
         self._restored_in: Stay | None = None
-        self._doubt, self._early_ends = "", 0
-        """Why it may have completed this world's block too early, and how often it has."""
         self._world: World | None = None
         self._generators, self._splits, self._seeds = StepGenerators(), Splits(), Seeds()
         link.counts_steps = parts is not None and bool(parts.optimizers)
@@ -305,7 +296,7 @@ class _Trainer(Ordinary):
         if not self._state.has_begun:
             refuse_collectives(parts)
         source = self._state.restore(parts, load, rebuilt=rebuilt)
-        self._got_state |= source == "peer"
+        self._early.got_state |= source == "peer"
         jump, broke = self._link.laps.begin(parts.given_dicts), self._link.stay.retries > 0
         check_together(self._courier, jump if source == "memory" else None, broke=broke)
         if rebuilt:
@@ -324,7 +315,7 @@ class _Trainer(Ordinary):
         self._gate.guard(parts)
         rates, weights = Rates(parts, source), Weights(parts)
         checks: list[StepCheck] = [self._generators, self._splits, self._seeds, rates, weights]
-        if not self._stepped and dist.get_rank() == 0:
+        if not self._early.has_stepped and dist.get_rank() == 0:
             checks.append(Schedule(parts))
         self._gate.on_iteration = functools.partial(self._check_step, parts, checks)
         self._gate.on_later_step = rates.note_later_step
@@ -349,6 +340,7 @@ class _Trainer(Ordinary):
             self._judge_state()
         link.read_signals()  # The script's handler may have been faster than the link's thread.
         self._exit_if_killed(error)
+        self._early.note_end(error)
         self._fail_if_idle_newcomer(error)
         if is_success(error) or (error is None and link.must_stop):
             # The others may be in a collective, and would never complete.
@@ -389,15 +381,11 @@ class _Trainer(Ordinary):
 
     def _fail_if_idle_newcomer(self, error: BaseException | None) -> None:
         """It has probably found no data. If it counted as finished, the job could end."""
-        if is_success(error) and self._is_idle_newcomer and not self._link.must_stop:
+        if is_success(error) and self._early.is_idle_newcomer and not self._link.must_stop:
+            failure = SystemExit(f"rdzv: {EXITED_IDLE}")
             self._end(Did.FAIL, EXITED_IDLE)
-            raise SystemExit(f"rdzv: {EXITED_IDLE}") from error
-
-    @property
-    def _is_idle_newcomer(self) -> bool:
-        """One that has skipped `restore` knows from the other ranks that the script has steps."""
-        is_new = self._got_state or not self._state.has_begun
-        return is_new and self._link.counts_steps and not self._stepped
+            self._exit_if_stateless(failure)
+            raise failure from error
 
     def _may_be_from_abort(self, error: BaseException) -> bool:
         return is_from_helper(error) or (
@@ -407,16 +395,11 @@ class _Trainer(Ordinary):
     def _complete(self) -> None:
         self._gate.check()
         source = "" if self._world is None else self._world.restored_from
-        stay = self._link.stay
-        is_idle = self._link.counts_steps and not stay.all_steps
+        is_idle = self._link.counts_steps and not self._link.stay.all_steps
         if is_idle and (cut_short := self._generators.cut_short(source)):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
-        if is_idle and self._is_idle_newcomer:
-            log.warning("rdzv: %s", PREMATURE)
-            self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
-        elif self._link.signals.any:
-            self._doubt, stay.doubted_at = LEFT_ON_SIGNAL, time.monotonic()
+        self._early.note_completion()
         if self._groups.gap.await_completion(self._link.complete):
             self._warn_at_the_end()
             self._end(Did.DETACH)
@@ -432,8 +415,8 @@ class _Trainer(Ordinary):
         self._check_entered()
         if number == FIRST_STEP:  # A script that needs its rank for logging sets that up in here.
             logs.keep_warnings()
-        if not self._stepped:  # This finds only what the block has created. The rest is frozen.
-            self._stepped = True
+        if not self._early.has_stepped:  # This finds what the block has made. The rest is frozen.
+            self._early.has_stepped = True
             with contextlib.suppress(TypeError, ValueError):  # The end of the world reports that.
                 check_forgotten(parts)
         for check in checks:
@@ -509,7 +492,7 @@ class _Trainer(Ordinary):
             stay = link.enter()
             if link.outdated:
                 self._state.version, link.outdated = min(self._state.version, OUTDATED), False
-        self._leave_if_too_early(stay)
+        self._early.leave_if_proved(stay)
         forget_world(stay.environment)
         if stay.environment and not self._began:
             check_worker_count()
@@ -548,19 +531,6 @@ class _Trainer(Ordinary):
         else:
             return None if self.is_ordinary else world
         return None
-
-    def _leave_if_too_early(self, stay: Stay) -> None:
-        """A restart would not help, and a failure could end the job."""
-        doubt, self._doubt = self._doubt, ""
-        if not (doubt and stay.retries):
-            return
-        self._early_ends += 1
-        leaves = self._early_ends >= EARLY_ENDS_MAX
-        if self._state.has_replica and (doubt == LEFT_IDLE or not leaves):
-            self._state.version = TORN  # It may have counted all epochs on its way out.
-        if leaves:
-            self._link.leave(doubt)
-            self._link.pause(for_good=True)
 
     def _give_up(self, reason: str, *, may_save: bool) -> None:
         """Ask for a restart, and wait for torchrun's signal."""

@@ -1,0 +1,53 @@
+"""The state of a worker that ends its block without a step."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from rdzv.torch.inprocess.checks.laps import Laps
+from rdzv.torch.inprocess.worker.early_end import EarlyEnds
+from rdzv.torch.inprocess.worker.exchange import TORN
+from rdzv.torch.inprocess.worker.link import WorldEnded
+
+VERSION = 30
+
+
+def version_after(
+    error: BaseException | None,
+    *,
+    epochs: int = 90,
+    has_stepped: bool = False,
+    has_replica: bool = True,
+    must_stop: bool = False,
+) -> object:
+    link = Mock(laps=Laps(), counts_steps=True, must_stop=must_stop)
+    state, progress = Mock(version=VERSION, has_replica=has_replica), {"epoch": 0}
+    early = EarlyEnds(link, state)
+    early.got_state, early.has_stepped = True, has_stepped
+    link.laps.begin([progress])
+    progress["epoch"] += epochs
+    early.note_end(error)
+    return state.version
+
+
+@pytest.mark.parametrize("error", [None, SystemExit(0), ZeroDivisionError()])
+def test_a_newcomer_that_counts_epochs_without_a_step_loses_its_state(
+    error: BaseException | None,
+) -> None:
+    assert version_after(error) == TORN
+
+
+@pytest.mark.parametrize("error", [WorldEnded(), KeyboardInterrupt()])
+def test_a_newcomer_that_is_interrupted_keeps_its_state(error: BaseException) -> None:
+    assert version_after(error) == VERSION
+
+
+def test_a_newcomer_that_fails_where_it_began_may_run_its_cleanup() -> None:
+    assert version_after(FileNotFoundError(), epochs=0) == VERSION
+
+
+@pytest.mark.parametrize(
+    "why", [{"has_stepped": True}, {"has_replica": False}, {"must_stop": True}]
+)
+def test_a_state_that_may_be_needed_is_kept(why: dict[str, bool]) -> None:
+    assert version_after(None, **why) == VERSION
