@@ -41,7 +41,8 @@ class Laps:
         self._dicts, first, last = dicts, self._first, self._last
         self._first = now = self._read()
         grown = {path: last[path] - first[path] for path in last if path in first and path in now}
-        moves = {path: now[path] - last[path] for path in grown if now[path] and last[path]}
+        wrapped = {path for path in grown if not last[path] and (self._steps or grown[path])}
+        moves = {one: now[one] - last[one] for one in grown if now[one] and one not in wrapped}
         far = [path for path in moves if abs(moves[path]) > 1 and (grown[path] or not self._steps)]
         if not far or max(moves.values()) <= 0:
             return None

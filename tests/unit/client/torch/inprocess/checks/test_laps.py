@@ -33,6 +33,18 @@ def test_only_a_position_well_ahead_shows_that_ranks_were_apart(
     assert ("" if jump is None else "position" if jump.is_position else "other") == verdict
 
 
+@pytest.mark.parametrize(("first", "is_apart"), [(0, True), (99, False)])
+def test_a_counter_at_0_shows_a_jump_unless_it_has_just_returned_there(
+    first: int, is_apart: bool
+) -> None:
+    laps, progress = Laps(), {"position": first}
+    laps.begin([progress])
+    progress["position"] = 0
+    laps.end(0)
+    jump = laps.begin([{"position": 99}])
+    assert (jump is not None and jump.is_position) is is_apart
+
+
 @pytest.mark.parametrize("epoch", [1, 2])
 def test_a_counter_in_a_nested_dict_shows_progress(epoch: int) -> None:
     laps, progress = Laps(), dict[str, Any](train={"epoch": 1}, seed=7)
