@@ -184,18 +184,20 @@ class Probe:
             log.exception("rdzv[%s] internal error of the probe", self._generation.run)
 
     def _run(self, wake: socket.socket) -> None:
-        probing, known = True, False
+        probing, reached, known = True, False, False
         attempt_at_s, pause_s = 0.0, PAUSE_MIN_S
         while not self._over.is_set() and self._after_s() < UP_S:
             self._follow_server()
             if self._after_s() >= attempt_at_s:
                 known = known or self._found_workers()
-                probing = probing and not self._probed(wake)
-                probing &= self._after_s() < PROBE_S or self._filter.is_failing
+                reached |= probing and self._probed(wake)
+                probing &= not reached and (self._after_s() < PROBE_S or self._filter.is_failing)
                 attempt_at_s = self._after_s() + pause_s
                 pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
             if self.workers_starting:
                 self._watch_workers()
+                # Workers that connect late must not leave an old refusal as the last report.
+                probing |= not (reached or self.workers_starting)
                 self._over.wait(max(LOOK_S, LOOK_SHARE * self._after_s()))
                 if self._unconfirmed and attempt(self._master, wake, ping=True) == Outcome():
                     self._unconfirmed = False  # A read-only server holds its other answers back.

@@ -322,6 +322,19 @@ def test_a_failure_is_taken_back_when_the_firewall_opens_late(
 
 
 @pytest.mark.usefixtures("quick")
+def test_a_refusal_is_taken_back_when_the_workers_connect_late(
+    monkeypatch: pytest.MonkeyPatch, server: FakeServer, start: Start
+) -> None:
+    monkeypatch.setattr(probe, "PROBE_S", 0.0)
+    monkeypatch.setattr(probe, "REFUSED_S", 0.0)
+    monkeypatch.setattr(probe, "attempt", mock.Mock(side_effect=[REFUSED, REACHED]))
+    monkeypatch.setattr(workers, "find", lambda fence: workers.Workers({1002: 0}, 1, 1))
+    monkeypatch.setattr(workers, "unconnected", lambda pids, port: set())
+    start(Endpoint("127.0.0.1", 1))
+    assert [server.wait_for(msg.MasterProbe, n).refused for n in (1, 2)] == [True, False]
+
+
+@pytest.mark.usefixtures("quick")
 def test_a_refused_report_is_harmless(
     server: FakeServer, start: Start, silent: Endpoint, caplog: pytest.LogCaptureFixture
 ) -> None:
