@@ -209,6 +209,17 @@ def skips_its_restore(**_: object) -> None:
                     time.sleep(PACE_S)
 
 
+def hands_nothing_over(**_: object) -> None:
+    for world in elastic():
+        with world:
+            optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+            for _batch in range(int(os.environ["STEPS"])):
+                dist.all_reduce(torch.zeros(1))
+                optimizer.step()
+                report("step", pid=os.getpid())
+                time.sleep(PACE_S)
+
+
 def saves_beside_an_idle_newcomer(**_: object) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())

@@ -98,7 +98,9 @@ def test_a_signal_to_the_worker_alone_does_not_take_it_out_of_the_job(cluster: C
     assert len(node.events("world")) == 2
 
 
-@pytest.mark.parametrize("role", ["trains_to_its_own_last_step", "skips_its_restore"])
+@pytest.mark.parametrize(
+    "role", ["trains_to_its_own_last_step", "skips_its_restore", "hands_nothing_over"]
+)
 def test_a_newcomer_that_completes_the_block_too_early_leaves_alone(
     cluster: Cluster, role: str
 ) -> None:

@@ -6,7 +6,7 @@ PASSED_ON = {signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signa
 """torchrun may stop its workers with one of these in place of SIGTERM."""
 
 
-class Received:
+class ReceivedSignals:
     """The agent announces a stop before it passes a signal on. But the order and the signal take
     different ways, so the worker may read the signal first.
     """

@@ -40,7 +40,7 @@ class EarlyEnds:
 
     def note_completion(self) -> None:
         stay = self._link.stay
-        if self.is_idle_newcomer and not stay.all_steps:
+        if (self.is_idle_newcomer or stay.joins_training) and not stay.all_steps:
             log.warning("rdzv: %s", PREMATURE)
             self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
         elif self._link.signals.any:

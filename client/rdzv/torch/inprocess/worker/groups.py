@@ -73,6 +73,9 @@ RESTORES = "rdzv/restores"
 and count as a rank that needs no state while it builds its model.
 """
 
+TRAINS = "rdzv/trains"
+"""The job hands nothing over, but has an optimizer. A newcomer without data would never see it."""
+
 _GLOO_SOURCE = re.compile(r"/gloo/[\w/.-]+\.(?:cc|cpp|cu|h):\d+\] ?")
 """gloo names a line of its source. A path of the script may have a folder of that name too."""
 
@@ -355,6 +358,8 @@ class Groups:
             store = open_store(stay, self._timeout)
             if self._link.counts_steps:
                 store.set(RESTORES, "")
+            elif self._link.has_own_steps:
+                store.set(TRAINS, "")
             self._init(store, rank, size)
         else:
             # The other ranks may be in a plain init_process_group, so do exactly what that does.
@@ -370,8 +375,9 @@ class Groups:
                 return False
         if self._nccl:
             self._touch()
-        if stay.environment and not self._link.counts_steps and store.check([RESTORES]):
-            self._link.counts_steps = True
+        if stay.environment and not self._link.counts_steps:
+            self._link.counts_steps = store.check([RESTORES])
+            stay.joins_training = not self._link.has_own_steps and store.check([TRAINS])
         return True
 
     def _init(self, store: dist.Store, rank: int, size: int) -> None:

@@ -44,7 +44,7 @@ from rdzv.torch.inprocess.patches.loaders import overlook_loaders
 from rdzv.torch.inprocess.patience import PROGRESS_STEPS, SECOND_SIGNAL_S
 from rdzv.torch.inprocess.signals import sigterm
 from rdzv.torch.inprocess.signals.muting import Handlers, is_handled_in_c
-from rdzv.torch.inprocess.signals.received import Received
+from rdzv.torch.inprocess.signals.received import ReceivedSignals
 from rdzv.torch.inprocess.signals.sigterm import TERMINATED
 from rdzv.torch.inprocess.signals.warm_up import defer_handlers, stop_wrapping
 from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup, last_words
@@ -94,6 +94,8 @@ class Stay:
     steps: int = 0
     own_steps: int = 0
     """Those of optimizers that `elastic` was not given. They only show that the world works."""
+    joins_training: bool = False
+    """Other ranks have made such steps in earlier worlds, and this one has not."""
     refused_steps: int = 0
     owes_step: bool = False
     """One of those refusals has hit the training, and not an evaluation."""
@@ -164,7 +166,7 @@ class Link:
         """The newest world that was no retry. It may end before the main thread has seen it."""
         self.outdated = False
         """The job has gone on without this worker. The main thread resets it."""
-        self.counts_steps, self.laps = False, Laps()
+        self.counts_steps, self.has_own_steps, self.laps = False, False, Laps()
         self.on_shut: Callable[[], None] = lambda: None
         self.on_last_pause: Callable[[], None] = lambda: None
         """A signal handler of the script may be about to save."""
@@ -178,7 +180,7 @@ class Link:
         """SIGTERM has arrived, whoever handles it."""
         self.killed_itself = False
         """The script has sent itself SIGTERM, and believes that it is dead."""
-        self.signals = Received()
+        self.signals = ReceivedSignals()
         self._stands_by = self._handles = self._called_leave = self._in_touch = False
         self._lacks_a_rank = False
         self._shutdown_s = SHUTDOWN_S
@@ -271,6 +273,7 @@ class Link:
         if not self.stay.own_steps:
             self.tell(Did.OWN_STEP)
         self.stay.own_steps += is_new
+        self.has_own_steps = True
 
     def _report_at_step(self, kind: Did) -> None:
         """Send what the agent has to know, and what only a step can show."""
