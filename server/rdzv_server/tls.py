@@ -1,5 +1,6 @@
 """TLS 1.3 for the main port, with certificates that can be replaced while the server runs."""
 
+import contextlib
 import os
 import ssl
 import time
@@ -52,6 +53,28 @@ def load_chain(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
     key_file = key or cert
     check_private(os.stat(key_file).st_mode, "it holds the key", str(key_file))
     context.load_cert_chain(cert, key, password=_no_password)
+
+
+def client_hello(host: str) -> bytes:
+    """Return a client's first bytes. A proxy may route by their name, which has no final dot."""
+    output = ssl.MemoryBIO()
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname = False
+    with contextlib.suppress(ssl.SSLWantReadError):
+        client.wrap_bio(ssl.MemoryBIO(), output, server_hostname=host.rstrip(".")).do_handshake()
+    return output.read()
+
+
+def _check_handshake(context: ssl.SSLContext) -> None:
+    """OpenSSL also loads keys with which TLS 1.3 cannot sign."""
+    hello = ssl.MemoryBIO()
+    hello.write(client_hello("localhost"))
+    try:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            context.wrap_bio(hello, ssl.MemoryBIO(), server_side=True).do_handshake()
+    except ssl.SSLError as error:
+        text = f"TLS 1.3 cannot use this key ({error.reason}); use RSA, P-256, P-384 or Ed25519"
+        raise ValueError(text) from None
 
 
 def _is_pem(cert: Path) -> bool:
@@ -240,6 +263,7 @@ class ServerTls:
             if self.key is not None:  # the loader's error does not say which file it means
                 what, path = "key", self.key
             load_chain(context, self.cert, self.key)
+            _check_handshake(context)
             if self.client_ca is not None:
                 what, path = "client CA", self.client_ca
                 context.load_verify_locations(path)

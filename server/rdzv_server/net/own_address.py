@@ -9,12 +9,12 @@ import asyncio
 import contextlib
 import math
 import socket
-import ssl
 import time
 from functools import partial
 from typing import Any, Literal
 
 from rdzv_server.background import SingleFlight
+from rdzv_server.tls import client_hello
 
 CHECK_S = 0.25
 """A leader must notice a dead proxy within the second that a disconnected node has to return."""
@@ -41,17 +41,6 @@ needs some seconds to notice a new leader.
 
 Probe = Literal["connect", "wait", "speak"]
 """What to do at the address. A hang-up shows only if the probe waits or speaks."""
-
-
-def _client_hello(host: str) -> bytes:
-    """A proxy may route by the name in it, which never has a final dot."""
-    host = host.rstrip(".")
-    output = ssl.MemoryBIO()
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client.check_hostname = False
-    with contextlib.suppress(ssl.SSLWantReadError):
-        client.wrap_bio(ssl.MemoryBIO(), output, server_hostname=host).do_handshake()
-    return output.read()
 
 
 class OwnAddress:
@@ -111,7 +100,7 @@ class OwnAddress:
     def _opening(self, host: str, probe: Probe) -> bytes | None:
         """The server answers without a token. Any answer will do, so no handshake is completed."""
         if probe == "speak":
-            return _client_hello(host) if self._tls else b"GET / HTTP/1.0\r\n\r\n"
+            return client_hello(host) if self._tls else b"GET / HTTP/1.0\r\n\r\n"
         return b"" if probe == "wait" else None
 
     def _look_up(self, host: str, port: int) -> None:

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 import trustme
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from rdzv_proto.framing import PREAMBLE
@@ -89,6 +90,17 @@ def test_t4_older_tls_is_refused(files: Files) -> None:
     old.maximum_version = ssl.TLSVersion.TLSv1_2
     with pytest.raises(ssl.SSLError):
         shake(ServerTls(cert, None, None).context, old)
+
+
+def test_a_key_that_tls_1_3_cannot_use_does_not_replace_a_good_one(
+    files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None)
+    monkeypatch.setattr(ec, "SECP256R1", ec.SECP256K1)
+    files.write("s.pem", files.ca.issue_cert("server"))
+    with pytest.raises(ValueError, match="cannot use this key"):
+        server.reload()
+    shake(server.context, client_context(files))
 
 
 def test_t4_a_connection_keeps_its_digest_after_a_reload(files: Files) -> None:
