@@ -131,6 +131,7 @@ class Server:
         """Tests if the database needs a repair."""
         self.reload_failing: Callable[[], bool] = lambda: False
         """Tests if a changed file is not in force."""
+        self._is_cut_off = False
         self.out_of_reach: Callable[[], None] = lambda: None
         """Is called in every tick while another server should try to serve the nodes."""
         self._timer, self._debts = Timer(self.core, self._tick), Debts()
@@ -425,6 +426,9 @@ class Server:
                 read_only.notice(self.tables.read_only), filter(self._is_greeted, conns)
             )
         self.pace.flush()
+        was_cut_off, self._is_cut_off = self._is_cut_off, silence.is_outage(self.tables)
+        if self._is_cut_off and not was_cut_off:  # It must know of a full etcd before it resigns.
+            self._group_commit.begin_trial()
         if silence.out_of_reach(self.tables):
             self.out_of_reach()
 

@@ -149,10 +149,15 @@ class GroupCommit:
         """Return the waiting effects of each step. The caller may edit these lists in place."""
         return [effects for _, effects in self._waiting]
 
-    async def try_storing(self) -> None:
+    def begin_trial(self) -> None:
         """Commit nothing, to learn whether the store works. A failure is handled as any other."""
-        if self._store is not None and not (self._closed or self._failed):
+        if self._store is not None and not self._closed:
             self._start()
+
+    async def try_storing(self) -> None:
+        """Make a trial, and wait briefly for its result."""
+        self.begin_trial()
+        if not (self._closed or self._failed):
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), TRIAL_S)
 

@@ -1,6 +1,7 @@
 """The server on real sockets, with valid and invalid input."""
 
 import time
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -10,6 +11,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.core.events import Effect, Release
+from rdzv_server.core.rules import silence
 from rdzv_server.core.rules.sessions import SOCKET_POLL_S
 from rdzv_server.net.connection import Connection
 from tests.unit.server.net.conftest import Logged, Serve
@@ -28,6 +30,18 @@ async def test_two_nodes_meet_over_sockets(rig: Rig) -> None:
         peer.send(join_of(2))
     seen = [await peer.until(msg.Joined) for peer in (a, b)]
     assert [t.group_rank for t in seen] == [0, 1]
+
+
+async def test_a_server_tries_one_commit_for_each_outage(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rig.server._group_commit, "begin_trial", trial := Mock())
+    trials = []
+    for is_outage in (False, True, True, False, True):
+        monkeypatch.setattr(silence, "is_outage", Mock(return_value=is_outage))
+        rig.server._tick(time.monotonic())
+        trials.append(trial.call_count)
+    assert trials == [0, 1, 1, 1, 2]
 
 
 async def test_input_may_come_one_byte_at_a_time(rig: Rig) -> None:
