@@ -45,6 +45,7 @@ class EarlyEnds:
             self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
         elif self._link.signals.any:
             self._doubt, stay.doubted_at = LEFT_ON_SIGNAL, time.monotonic()
+            self._state.is_doubted = True
 
     def leave_if_proved(self, stay: Stay) -> None:
         """Call this in the next world. A restart would not help, and a failure may end the job."""
@@ -52,9 +53,6 @@ class EarlyEnds:
         if not (doubt and stay.retries):
             return
         self._count += 1
-        leaves = self._count >= EARLY_ENDS_MAX
-        if self._state.has_replica and (doubt == LEFT_IDLE or not leaves):
-            self._state.version = TORN  # It may have counted all epochs on its way out.
-        if leaves:
+        if self._count >= EARLY_ENDS_MAX:
             self._link.leave(doubt)
             self._link.pause(for_good=True)

@@ -34,7 +34,7 @@ TORN = -2
 UNSENDABLE = -3
 """The checkpoint has brought something that cannot be sent."""
 
-EXCHANGE_FORMAT = 12
+EXCHANGE_FORMAT = 13
 """Raise this with any change to the collectives that begin a world, to the agents' barriers, or to
 what they carry. Nodes that disagree on those abort or await each other. Only the first collective,
 which compares this, and the barrier before it never change.
@@ -63,6 +63,8 @@ class Offer(NamedTuple):
     """The checksum of its batch norms. If only they differ, only they are sent."""
     loads: int = 0
     """1 if its script has passed `load`."""
+    doubted: int = 0
+    """1 if it may have completed the block too early, and counted all epochs on its way out."""
 
 
 class Handover(NamedTuple):
@@ -90,6 +92,14 @@ def without_strays(offers: Sequence[Offer]) -> list[Offer]:
     """
     first = {one[:2]: one.checksum for one in reversed(offers)}
     return [one if one.checksum == first[one[:2]] else one._replace(version=TORN) for one in offers]
+
+
+def without_doubted(offers: Sequence[Offer]) -> list[Offer]:
+    """Use such a state only if no other rank has it. All its holders may have had a signal."""
+    safe = {one[:2] for one in offers if not one.doubted}
+    return [
+        one._replace(version=TORN) if one.doubted and one[:2] in safe else one for one in offers
+    ]
 
 
 def choose(offers: Sequence[Offer]) -> Handover | None:
@@ -203,6 +213,8 @@ class TrainingState:
         """It is empty for a whole model, and for a shard that no other rank has."""
         self.has_replica = False
         """Another rank of the last world has the same weights."""
+        self.is_doubted = False
+        """The worker has completed the block of the last world, perhaps before the others."""
         self._own = self._origin = own_origin()
         self._parts: Parts | None = None
         self._capture: Capture | None = None
@@ -264,7 +276,7 @@ class TrainingState:
         # A version must never name two different states.
         is_newest = live and handover is not None and handover.version == newest
         self.version = newest if is_newest else max(newest, BUILT) + 1
-        self._parts, self.has_begun = parts, True
+        self._parts, self.has_begun, self.is_doubted = parts, True, False
         holders = [one.needs for one in offers].count(shard := parts.shard)
         self.has_replica = holders > 1
         self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
@@ -317,8 +329,8 @@ class TrainingState:
         values = self._capture.compared(), [Packed(b"", self._capture.statistics)]
         checksums = map(self._courier.checksum, values) if compares else ()
         mine = Offer(self.version, has, parts.shard, int(parts.split_by_hand), *checksums)
-        mine = mine._replace(loads=int(self._loads))
-        return without_strays([Offer(*row) for row in self._courier.gather(mine)])
+        mine = mine._replace(loads=int(self._loads), doubted=int(self.is_doubted and compares))
+        return without_strays(without_doubted([Offer(*row) for row in self._courier.gather(mine)]))
 
     def _hand_over(
         self, parts: Parts, offers: list[Offer], handover: Handover, rebuilt: bool

@@ -23,11 +23,23 @@ from rdzv.torch.inprocess.worker.exchange import (
     Handover,
     Offer,
     choose,
+    without_doubted,
 )
 
 pytestmark = pytest.mark.torch
 
 SHARDS = st.integers(0, 2)
+
+OFFERS = st.builds(Offer, st.integers(TORN, 3), SHARDS, SHARDS, doubted=st.integers(0, 1))
+
+
+@given(st.lists(OFFERS, min_size=1, max_size=8))
+def test_a_doubted_state_is_the_last_choice_and_costs_no_version(offers: list[Offer]) -> None:
+    best, handover = choose(offers), choose(without_doubted(offers))
+    assert (best and best.version) == (handover and handover.version)
+    for rank in handover.sources.values() if handover else ():
+        holders = [one for one in offers if one[:2] == offers[rank][:2]]
+        assert offers[rank].doubted == min(one.doubted for one in holders)
 
 
 @given(st.lists(st.builds(Offer, st.integers(TORN, 3), SHARDS, SHARDS), min_size=1, max_size=8))

@@ -115,6 +115,11 @@ FORMATS[12] = FORMATS[11] | {
         "errors waited_s master_error missed_stores",
     ],
 }
+FORMATS[13] = FORMATS[12] | {
+    "calls": FORMATS[12]["calls"].replace("gather 7", "gather 8"),
+    "at the start": FORMATS[12]["at the start"].replace("gather 7", "gather 8"),
+    "fields": [FORMATS[12]["fields"][0] + " doubted", *FORMATS[12]["fields"][1:]],
+}
 
 
 class Survivor(Courier):
