@@ -116,16 +116,20 @@ def test_a_newcomer_that_completes_the_block_too_early_leaves_alone(
     assert PREMATURE not in first.log
 
 
-def test_a_rank_0_without_data_does_not_pass_its_epochs_on(cluster: Cluster) -> None:
+@pytest.mark.parametrize("is_new", [True, False], ids=["a newcomer", "at the start"])
+def test_a_rank_0_without_data_does_not_pass_its_epochs_on(cluster: Cluster, is_new: bool) -> None:
     job, role, files = Job(cluster, "2"), "exits:counts_epochs_over_its_files", str(10**9)
-    lost, other = (job.add(role, {"rank": rank}, environment={"STEPS": files}) for rank in "01")
-    other.wait_for("step", timeout_s=2 * TIMEOUT_S)
-    lost.kill()
+    other = job.add(role, {"rank": "1"}, environment={"STEPS": files})
+    if is_new:
+        lost = job.add(role, {"rank": "0"}, environment={"STEPS": files})
+        other.wait_for("step", timeout_s=2 * TIMEOUT_S)
+        lost.kill()
     idle = job.add(role, {"rank": "0"}, environment={"STEPS": "0"})
     idle.error(3 * TIMEOUT_S)
     assert LEFT_IDLE in idle.log
     good = job.add(role, {"rank": "0"}, environment={"STEPS": files})
     assert good.wait_for("step", timeout_s=2 * TIMEOUT_S)["epoch"] == 0
+    other.wait_for("step")
     assert len({event["pid"] for event in other.events("step")}) == 1
 
 

@@ -13,7 +13,7 @@ log = logging.getLogger("rdzv")
 
 
 class EarlyEnds:
-    """A newcomer without a step may lack its data. A worker with a signal may have it alone."""
+    """A worker without a step may lack its data. One with a signal may have got it alone."""
 
     def __init__(self, link: Link, state: TrainingState) -> None:
         self._link, self._state = link, state
@@ -30,18 +30,28 @@ class EarlyEnds:
         is_new = self.got_state or not self._state.has_begun
         return is_new and self._link.counts_steps and not self.has_stepped
 
+    @property
+    def _has_only_counted(self) -> bool:
+        """This also shows missing data in the job's first world, where no rank is a newcomer."""
+        return self._link.counts_steps and not self.has_stepped and self._link.laps.has_moved
+
     def note_end(self, error: BaseException | None) -> None:
-        """A newcomer without data counts all epochs at once. Nobody may get or save that state."""
-        if self._link.must_stop or not (self.is_idle_newcomer and self._state.has_replica):
-            return
-        has_failed = isinstance(error, Exception) and not is_collective_error(error)
-        if error is None or is_success(error) or (has_failed and self._link.laps.has_moved):
+        """A worker without data counts all epochs at once. Nobody may get or save that state."""
+        if error is None:
+            is_spoiled = self.is_idle_newcomer or self._has_only_counted
+        elif isinstance(error, Exception) and not is_collective_error(error):
+            is_spoiled = self.is_idle_newcomer and self._has_only_counted
+        else:
+            is_spoiled = self.is_idle_newcomer and is_success(error)
+        if is_spoiled and self._state.has_replica and not self._link.must_stop:
             self._state.version = TORN
 
     def note_completion(self) -> None:
         stay = self._link.stay
         if (self.is_idle_newcomer or stay.joins_training) and not stay.all_steps:
             log.warning("rdzv: %s", PREMATURE)
+            self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
+        elif self._has_only_counted:
             self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
         elif self._link.signals.any:
             self._doubt, stay.doubted_at = LEFT_ON_SIGNAL, time.monotonic()

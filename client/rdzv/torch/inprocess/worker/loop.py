@@ -400,7 +400,12 @@ class _Trainer(Ordinary):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
         self._early.note_completion()
-        if self._groups.gap.await_completion(self._link.complete):
+        try:
+            have_all = self._groups.gap.await_completion(self._link.complete)
+        except (KeyboardInterrupt, SystemExit) as error:
+            self._exit_if_stateless(error)
+            raise
+        if have_all:
             self._warn_at_the_end()
             self._end(Did.DETACH)
             destroy_group_at_exit()
