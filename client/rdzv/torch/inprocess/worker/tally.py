@@ -10,6 +10,7 @@ import math
 import time
 import zlib
 
+import torch
 from torch.distributed import distributed_c10d as c10d
 
 from rdzv.torch.inprocess.channel import Order, Tally
@@ -31,8 +32,15 @@ def tally(backend: str = "") -> Tally:
             key = repr((group.group_name, list(c10d._world.pg_group_ranks[group])))
             number = DEFAULT if group is c10d._world.default_pg else zlib.crc32(key.encode())
             if backend in backends:
-                counts[number] = group._get_sequence_number_for_group()
+                counts[number] = _count(group)
     return counts
+
+
+def _count(group: c10d.ProcessGroup) -> int:
+    try:
+        return group._get_sequence_number_for_group()
+    except RuntimeError:  # torch may give a group of "cpu:gloo" no default backend.
+        return group._get_backend(torch.device("cpu"))._get_sequence_number_for_group()
 
 
 def report_tally(link: Link, stay: Stay) -> None:
@@ -40,7 +48,7 @@ def report_tally(link: Link, stay: Stay) -> None:
         stay.doubted_at, counts = math.inf, tally()
         if not counts and (destroyed := stay.group()) is not None:
             with contextlib.suppress(RuntimeError):
-                counts[DEFAULT] = destroyed._get_sequence_number_for_group()
+                counts[DEFAULT] = _count(destroyed)
         link.tell_tally(stay, counts)
 
 
