@@ -73,8 +73,9 @@ def _check_handshake(context: ssl.SSLContext) -> None:
         with contextlib.suppress(ssl.SSLWantReadError):
             context.wrap_bio(hello, ssl.MemoryBIO(), server_side=True).do_handshake()
     except ssl.SSLError as error:
-        text = f"TLS 1.3 cannot use this key ({error.reason}); use RSA, P-256, P-384 or Ed25519"
-        raise ValueError(text) from None
+        if error.reason != "FFDHE_KEY_REFUSED":  # This host's openssl.cnf chose the client's group.
+            text = f"TLS 1.3 cannot use this key ({error.reason}); use RSA, P-256, P-384 or Ed25519"
+            raise ValueError(text) from None
 
 
 def _is_pem(cert: Path) -> bool:

@@ -103,6 +103,15 @@ def test_a_key_that_tls_1_3_cannot_use_does_not_replace_a_good_one(
     shake(server.context, client_context(files))
 
 
+def test_a_good_key_is_not_blamed_for_the_groups_that_this_host_offers(
+    files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tls, "_has_costly_key", lambda _: True)  # As if openssl.cnf chose ffdhe.
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None)
+    monkeypatch.undo()
+    shake(server.context, client_context(files))
+
+
 def test_t4_a_connection_keeps_its_digest_after_a_reload(files: Files) -> None:
     path = files.write("s.pem", files.ca.issue_cert("server"))
     server = ServerTls(path, None, None)
