@@ -87,7 +87,7 @@ class ClientSession:
         self._hello_failed = False
         """The last attempt got a connection, but no welcome."""
         self._server_was_busy = False
-        """The last hello was refused for now, and this client has no lease to lose."""
+        """A hello without a lease was put off. That holds until one is welcomed or times out."""
         self._hello_until: float | None = None
         self._resume: msg.Resume | None = None
         self._beats = Heartbeats()
@@ -190,11 +190,10 @@ class ClientSession:
         """Send the hello on a new connection. `ServerList` explains the two flags."""
         self._same_cluster = same_cluster
         self._prover = prover or Prover()
-        put_off, self._server_was_busy = self._server_was_busy, False
-        patience_s = hello_s(self.lease_s, suspect=suspect, put_off=put_off)
+        patience_s = hello_s(self.lease_s, suspect=suspect, put_off=self._server_was_busy)
         self._hello_s = min(patience_s, self.reconnect.share_s)
         self._out = [self.wire.opened()]
-        if not self._hello_failed:  # Otherwise the previous error is more useful.
+        if not (self._hello_failed or self._server_was_busy):  # Their errors are more useful.
             self.last_error = (
                 f"{self.where} accepted the connection but does not answer: is it rdzv? "
                 "A standby is also silent during a failover"
@@ -260,7 +259,7 @@ class ClientSession:
     def tick(self, now: float) -> None:
         if self._hello_until is not None and now >= self._hello_until and not self.wants_disconnect:
             self.last_error = f"no answer to the hello within {self._hello_s:g} s"
-            self.wants_disconnect = True
+            self.wants_disconnect, self._server_was_busy = True, False
             if self._resume is not None and not self._prover.awaits_challenge:
                 self._ask_for_time(self._hello_s)
         if self.state is SessionState.CONNECTED:
@@ -453,6 +452,7 @@ class ClientSession:
 
     def _welcomed(self, now: float, welcome: msg.Welcome) -> None:
         before, self.welcome, self._hello_until = self.welcome, welcome, None
+        self._server_was_busy = False
         if before is not None and before.epoch != welcome.epoch:
             self.cache.new_epoch(None if welcome.view is None else welcome.view.fence)
         if welcome.session:

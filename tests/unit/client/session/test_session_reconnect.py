@@ -150,6 +150,19 @@ def test_a_new_client_waits_longer_for_a_server_that_was_busy(
         assert driver.wants_disconnect()
 
 
+def test_a_standby_does_not_use_up_the_patience_for_its_busy_leader(driver: Driver) -> None:
+    ((hello_id, _),) = driver.connect()
+    driver.receive(hello_id, msg.Error(code=ErrorCode.SERVER_BUSY, message="a commit hangs"))
+    driver.hang_up()
+    driver.connect()
+    driver.receive(0, msg.Goodbye(code=ErrorCode.NOT_LEADER, message="standing by"))
+    driver.hang_up()
+    driver.connect()
+    driver.advance(BUSY_HELLO_S - 0.1)
+    assert not driver.wants_disconnect()
+    assert "is it rdzv?" not in driver.session.last_error
+
+
 def test_an_unanswered_hello_times_out(driver: Driver) -> None:
     driver.connect()
     driver.advance(HELLO_S - 0.1)
