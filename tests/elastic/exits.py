@@ -196,6 +196,21 @@ def counts_epochs_over_its_files(**_: object) -> None:
             dist.destroy_process_group()
 
 
+def counts_epochs_of_a_sharded_model(**_: object) -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    for world in elastic():
+        with world:
+            model, progress = torch.nn.Linear(2, 2), {"epoch": 0}
+            fully_shard(model, mesh=dist.init_device_mesh("cpu", (world.size,)))
+            world.restore(model, torch.optim.SGD(model.parameters()), progress, load=lambda: None)
+            report("world", epoch=progress["epoch"])
+            while progress["epoch"] < 90:
+                for _batch in range(int(os.environ["STEPS"])):
+                    model(torch.ones(2))
+                progress["epoch"] += 1
+
+
 def skips_its_restore(**_: object) -> None:
     for world in elastic():
         with world:

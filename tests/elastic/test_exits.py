@@ -133,6 +133,15 @@ def test_a_rank_0_without_data_does_not_pass_its_epochs_on(cluster: Cluster, is_
     assert len({event["pid"] for event in other.events("step")}) == 1
 
 
+def test_a_rank_0_without_data_or_replica_does_not_pass_its_epochs_on(cluster: Cluster) -> None:
+    job, role = Job(cluster, "2"), "exits:counts_epochs_of_a_sharded_model"
+    other = job.add(role, {"rank": "1"}, environment={"STEPS": "1"})
+    idle = job.add(role, {"rank": "0"}, environment={"STEPS": "0"})
+    idle.error(3 * TIMEOUT_S)
+    assert LEFT_IDLE in idle.log
+    assert {event["epoch"] for event in other.events("world")} == {0}
+
+
 @pytest.mark.parametrize("is_alone", [True, False])
 def test_a_worker_that_completes_the_block_on_a_signal_finishes_only_with_the_others(
     cluster: Cluster, is_alone: bool

@@ -55,7 +55,7 @@ class EarlyEnds:
             self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
         elif self._link.signals.any:
             self._doubt, stay.doubted_at = LEFT_ON_SIGNAL, time.monotonic()
-            self._state.is_doubted = True
+        self._state.is_doubted = bool(self._doubt)
 
     def leave_if_proved(self, stay: Stay) -> None:
         """Call this in the next world. A restart would not help, and a failure may end the job."""

@@ -348,7 +348,7 @@ class TrainingState:
         sources = list(handover.sources.values())
         by_hand = any(one.by_hand for one in offers)
         if not by_hand:  # A stage has its own settings and averages.
-            sources = [mine := min(sources)]
+            sources = [mine := min(sources, key=lambda rank: (offers[rank].doubted, rank))]
         own_build = build_of(parts)
         about = pack(self._origin, "origin"), pack(own_build, "build")
         *rest, origin, build = self._broadcast([*rest, *about], sources, mine)
