@@ -52,7 +52,7 @@ class Laps:
     @property
     def has_moved(self) -> bool:
         """True if a counter has changed in this world."""
-        return self._read() != self._first
+        return bool(self._dicts) and self._read() != self._first
 
     def repeats(self, steps: int) -> bool:
         """Any thread may ask. Without counters, nothing shows that the script went back."""

@@ -45,6 +45,12 @@ class EarlyEnds:
             is_spoiled = self.is_idle_newcomer and is_success(error)
         if is_spoiled and self._state.has_replica and not self._link.must_stop:
             self._state.version = TORN
+        self._state.is_doubted |= self._has_only_counted  # It may have been in a last `barrier()`.
+
+    def note_no_world(self) -> None:
+        """No other rank will correct its count now, so its `finally` block must not save that."""
+        if self._state.is_doubted and self._state.has_replica and not self.has_stepped:
+            self._state.version = TORN
 
     def note_completion(self) -> None:
         stay = self._link.stay
@@ -55,7 +61,7 @@ class EarlyEnds:
             self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
         elif self._link.signals.any:
             self._doubt, stay.doubted_at = LEFT_ON_SIGNAL, time.monotonic()
-        self._state.is_doubted = bool(self._doubt)
+        self._state.is_doubted |= bool(self._doubt)
 
     def leave_if_proved(self, stay: Stay) -> None:
         """Call this in the next world. A restart would not help, and a failure may end the job."""

@@ -214,7 +214,7 @@ class TrainingState:
         self.has_replica = False
         """Another rank of the last world has the same weights."""
         self.is_doubted = False
-        """The worker has completed the block of the last world, perhaps before the others."""
+        """The worker may have left the loop over its data before the others."""
         self._own = self._origin = own_origin()
         self._parts: Parts | None = None
         self._capture: Capture | None = None

@@ -21,7 +21,8 @@ def version_after(
     must_stop: bool = False,
 ) -> object:
     link = Mock(laps=Laps(), counts_steps=True, must_stop=must_stop)
-    state, progress = Mock(version=VERSION, has_replica=has_replica), {"epoch": 0}
+    state = Mock(version=VERSION, has_replica=has_replica, is_doubted=False)
+    progress = {"epoch": 0}
     early = EarlyEnds(link, state)
     early.got_state, early.has_stepped = True, has_stepped
     link.laps.begin([progress])
@@ -51,3 +52,21 @@ def test_a_newcomer_that_fails_where_it_began_may_run_its_cleanup() -> None:
 )
 def test_a_state_that_may_be_needed_is_kept(why: dict[str, bool]) -> None:
     assert version_after(None, **why) == VERSION
+
+
+@pytest.mark.parametrize(("epochs", "has_stepped"), [(90, False), (0, False), (90, True)])
+def test_a_count_without_a_step_is_neither_passed_on_nor_saved_after_a_failed_barrier(
+    epochs: int, has_stepped: bool
+) -> None:
+    link, state = Mock(laps=Laps()), Mock(version=VERSION, is_doubted=False)
+    early, progress = EarlyEnds(link, state), {"epoch": 0}
+    early.has_stepped = has_stepped
+    link.laps.begin([progress])
+    progress["epoch"] += epochs
+    early.note_end(WorldEnded())
+    link.laps.end(0)
+    early.note_end(WorldEnded())  # A world that ends before its `restore` changes nothing.
+    has_only_counted = bool(epochs) and not has_stepped
+    assert (state.is_doubted, state.version) == (has_only_counted, VERSION)
+    early.note_no_world()
+    assert state.version == (TORN if has_only_counted else VERSION)
