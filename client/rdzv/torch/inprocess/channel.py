@@ -204,6 +204,13 @@ class Channel(Generic[T]):
     def receive(self) -> T | None:
         """Return the next message, or None if the peer is gone or makes no sense."""
         try:
-            return self._decoder.decode(self.sock.recv(PACKET_BYTES_MAX))
+            return self._decoder.decode(self._packet())
         except (OSError, ValueError, msgspec.DecodeError):
             return None
+
+    def _packet(self) -> bytes:
+        """If the peer has left a message unread, Linux reports a reset before its last packets."""
+        try:
+            return self.sock.recv(PACKET_BYTES_MAX)
+        except ConnectionResetError:
+            return self.sock.recv(PACKET_BYTES_MAX)

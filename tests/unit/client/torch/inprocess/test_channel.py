@@ -123,3 +123,13 @@ def test_a_worker_does_not_take_a_newer_agent_for_dead() -> None:
     with near, far:
         far.send(LATER)
         assert Channel(near, Order).receive() == Order(Do.UNKNOWN, 0)
+
+
+def test_the_last_words_of_a_worker_arrive_even_if_it_leaves_an_order_unread() -> None:
+    near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with near, far:
+        agent = Channel(near, Update)
+        agent.send(Order(Do.REPORT_STEP, 1))
+        Channel(far, Order).send(Update(Did.EXIT, 1))
+        far.close()
+        assert [agent.receive(), agent.receive()] == [Update(Did.EXIT, 1), None]
