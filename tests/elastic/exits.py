@@ -250,7 +250,7 @@ def saves_beside_an_idle_newcomer(**_: object) -> None:
 def _save_with_a_higher_tally(world: World) -> None:
     """gloo counts messages too, as when rank 0 collects a result from each of three ranks."""
     unanswered, stay = dist.irecv(torch.zeros(1), 1), vars(world._trainer)["_link"].stay
-    peer = until(lambda: stay.early_peer, TIMEOUT_S, "the newcomer's tally comes")
+    peer, *_ = until(lambda: stay.early_peers, TIMEOUT_S, "the newcomer's tally comes")
     assert sum(tally().values()) > sum(peer.tally.values())
     slow_rank: torch.futures.Future[None] = torch.futures.Future()
     threading.Timer(2 * STUCK_S, slow_rank.set_result, [None]).start()

@@ -21,6 +21,8 @@ class TallyRelay:
         self._node_id = node_id
         self._news = server.await_key(generation, TALLY_KEY)
         self._has_told = self._has_passed_on = False
+        self._shared: set[int] = set()
+        """The local ranks whose tallies this node's workers have."""
 
     def serve(self) -> None:
         if not self._has_told and (found := self._pool.first(Did.TALLY)):
@@ -29,5 +31,13 @@ class TallyRelay:
             self._server.ask(operations.kv_set(self._generation.fence, TALLY_KEY, value))
         if not self._has_passed_on and isinstance(news := self._news.value, KvValue):
             self._has_passed_on = True
-            name, tally = msgspec.msgpack.decode(news.value, type=tuple[str, Tally])
-            self._pool.tell_all(Order(Do.COMPARE, self._pool.world, name, tally=tally))
+            self._pass_on(*msgspec.msgpack.decode(news.value, type=tuple[str, Tally]))
+        for worker in self._pool.workers:  # The key's one tally may lack the group of a shard.
+            if Did.TALLY in worker.said and worker.local_rank not in self._shared:
+                self._shared.add(worker.local_rank)
+                self._pass_on(self._node_id, worker.said[Did.TALLY].tally)
+
+    def _pass_on(self, name: str, tally: Tally) -> None:
+        for worker in self._pool.workers:
+            if Did.TALLY not in worker.said:
+                worker.channel.send(Order(Do.COMPARE, self._pool.world, name, tally=tally))

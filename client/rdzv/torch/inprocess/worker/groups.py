@@ -436,8 +436,8 @@ class Groups:
                         link.tell(Did.GIVE_UP, "gloo does not return from a broken collective")
                 elif busy and self._nccl and not stay.over and (error := self._nccl_error()):
                     link.break_world(error, stay)
-                elif busy and stay.early_peer and self._trusts_tally(sleep):
-                    break_if_ahead(link, stay, stay.early_peer, "nccl" if self._nccl else "")
+                elif busy and stay.early_peers and self._trusts_tally(sleep):
+                    break_if_ahead(link, stay, "nccl" if self._nccl else "")
                 report_if_doubted(link, stay)
             with link.changed:
                 link.changed.wait(WATCH_S)

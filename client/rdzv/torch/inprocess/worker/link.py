@@ -107,7 +107,7 @@ class Stay:
     """The order that names the last step."""
     doubted_at: float = math.inf
     """When it completed the block, if that may be too early and the agent has yet to be told."""
-    early_peer: Order | None = None
+    early_peers: tuple[Order, ...] = ()
     group: Callable[[], Any] = field(default=lambda: None)
     """Returns the default group. DDP keeps it open even if the script destroys it."""
 
@@ -526,7 +526,7 @@ class Link:
             case Do.REPORT_STEP:
                 stay.reports_step = True
             case Do.COMPARE:
-                stay.early_peer = order
+                stay.early_peers += (order,)
             case Do.STAND_BY:
                 self._stand_by()
             case Do.REPORT_SAVE:

@@ -13,7 +13,7 @@ import zlib
 import torch
 from torch.distributed import distributed_c10d as c10d
 
-from rdzv.torch.inprocess.channel import Order, Tally
+from rdzv.torch.inprocess.channel import Tally
 from rdzv.torch.inprocess.patches.checkpoints import is_any_save_under_way
 from rdzv.torch.inprocess.worker.link import Link, Stay
 
@@ -58,8 +58,10 @@ def report_if_doubted(link: Link, stay: Stay) -> None:
         report_tally(link, stay)
 
 
-def break_if_ahead(link: Link, stay: Stay, peer: Order, backend: str) -> None:
+def break_if_ahead(link: Link, stay: Stay, backend: str) -> None:
     """Compare the groups of this backend, or all groups."""
     own = tally(backend)
-    if any(own.get(group, 0) > count for group, count in peer.tally.items()):
-        link.break_world(f"{peer.text} has left the loop too early", stay)
+    for peer in stay.early_peers:
+        if any(own.get(group, 0) > count for group, count in peer.tally.items()):
+            link.break_world(f"{peer.text} has left the loop too early", stay)
+            return
