@@ -47,11 +47,6 @@ class EarlyEnds:
             self._state.version = TORN
         self._state.is_doubted |= self._has_only_counted  # It may have been in a last `barrier()`.
 
-    def note_no_world(self) -> None:
-        """No other rank will correct its count now, so its `finally` block must not save that."""
-        if self._state.is_doubted and self._state.has_replica and not self.has_stepped:
-            self._state.version = TORN
-
     def note_completion(self) -> None:
         stay = self._link.stay
         if (self.is_idle_newcomer or stay.joins_training) and not stay.all_steps:

@@ -259,7 +259,6 @@ class _Trainer(Ordinary):
             raise
         except BaseException as error:
             self._end(Did.FAIL, describe(error))
-            self._early.note_no_world()
             self._exit_if_stateless(error)
             raise
         self._release()

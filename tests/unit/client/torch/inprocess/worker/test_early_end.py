@@ -55,7 +55,7 @@ def test_a_state_that_may_be_needed_is_kept(why: dict[str, bool]) -> None:
 
 
 @pytest.mark.parametrize(("epochs", "has_stepped"), [(90, False), (0, False), (90, True)])
-def test_a_count_without_a_step_is_neither_passed_on_nor_saved_after_a_failed_barrier(
+def test_a_count_without_a_step_is_doubted_but_kept_after_a_failed_barrier(
     epochs: int, has_stepped: bool
 ) -> None:
     link, state = Mock(laps=Laps()), Mock(version=VERSION, is_doubted=False)
@@ -68,5 +68,3 @@ def test_a_count_without_a_step_is_neither_passed_on_nor_saved_after_a_failed_ba
     early.note_end(WorldEnded())  # A world that ends before its `restore` changes nothing.
     has_only_counted = bool(epochs) and not has_stepped
     assert (state.is_doubted, state.version) == (has_only_counted, VERSION)
-    early.note_no_world()
-    assert state.version == (TORN if has_only_counted else VERSION)
