@@ -74,8 +74,10 @@ def _check_handshake(context: ssl.SSLContext) -> None:
             context.wrap_bio(hello, ssl.MemoryBIO(), server_side=True).do_handshake()
     except ssl.SSLError as error:
         if error.reason != "FFDHE_KEY_REFUSED":  # This host's openssl.cnf chose the client's group.
-            text = f"TLS 1.3 cannot use this key ({error.reason}); use RSA, P-256, P-384 or Ed25519"
-            raise ValueError(text) from None
+            raise ValueError(
+                f"TLS 1.3 cannot use this key ({error.reason}); use RSA, P-256, P-384 or Ed25519, "
+                "and check that this host's openssl.cnf allows both"
+            ) from None
 
 
 def _is_pem(cert: Path) -> bool:
@@ -315,6 +317,7 @@ def peer_names(ssl_object: Any) -> tuple[str, ...] | None:
 def _reason(error: ssl.SSLError) -> str:
     return {
         "KEY_VALUES_MISMATCH": "the key does not match the certificate",
+        "NO_CERTIFICATE_ASSIGNED": "the key does not match the certificate",  # Their types differ.
         "NO_CERTIFICATE_OR_CRL_FOUND": "the expected PEM data is missing",
         "PEM lib": "the expected PEM data is missing",
     }.get(error.reason or error.args[-1].removeprefix("[SSL] ").partition(" (")[0], str(error))

@@ -164,6 +164,8 @@ def trains_to_its_own_last_step(**_: object) -> None:
                 report("step", pid=os.getpid())
                 time.sleep(PACE_S)
             report("completed")
+            if os.environ.get("DESTROYS"):
+                dist.destroy_process_group()
 
 
 def exits_on_a_signal_and_leaves_a_child(**_: object) -> None:

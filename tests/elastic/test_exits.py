@@ -142,11 +142,11 @@ def test_a_rank_0_without_data_or_replica_does_not_pass_its_epochs_on(cluster: C
     assert {event["epoch"] for event in other.events("world")} == {0}
 
 
-@pytest.mark.parametrize("is_alone", [True, False])
+@pytest.mark.parametrize(("is_alone", "destroys"), [(True, ""), (True, "its group"), (False, "")])
 def test_a_worker_that_completes_the_block_on_a_signal_finishes_only_with_the_others(
-    cluster: Cluster, is_alone: bool
+    cluster: Cluster, is_alone: bool, destroys: str
 ) -> None:
-    job, steps = Job(cluster, "2"), {"STEPS": str(10**9)}
+    job, steps = Job(cluster, "2"), {"STEPS": str(10**9), "DESTROYS": destroys}
     early, late = [job.add("exits:trains_to_its_own_last_step", environment=steps) for _ in "ab"]
     pids = [node.wait_for("step", timeout_s=2 * TIMEOUT_S)["pid"] for node in (early, late)]
     kill(pids[0], signal.SIGUSR1)

@@ -129,8 +129,8 @@ class Connection(FrameStream):
         self._urgent = 0, 0
         """The `Room.times_full` in which it last passed the queue, and how often it did."""
         self._challenge: Challenge | None = None
-        self.resuming = False
-        """Its hello names a session from an earlier welcome."""
+        self.resumes: msg.Resume | None = None
+        """The session from an earlier welcome that its hello names."""
         self._unread = False
         """We or TCP cut it because it took no output."""
         self._proof: bytes | None = None
@@ -503,8 +503,8 @@ class Connection(FrameStream):
             if self._for_other_shard(message):
                 return
         if isinstance(message, msg.HelloNode | msg.HelloWorker):
-            self.resuming = message.resume is not None
-            if not self.resuming and (refusal := self._cannot_store(message.run)):
+            self.resumes = message.resume
+            if self.resumes is None and (refusal := self._cannot_store(message.run)):
                 self.send(self.codec.encode(request_id, self._with_proof(refusal)))
                 return
             if self._may_enter(message.run):

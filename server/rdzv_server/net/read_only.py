@@ -84,17 +84,20 @@ def take_store_answers(effects: list[Effect]) -> list[Effect]:
 def take_answers(
     effects: list[Effect],
     resuming: Callable[[int], bool],
+    is_loss_stored: Callable[[int], bool],
     for_tool: Callable[[Send], bool],
     why: str,
 ) -> list[Effect]:
     """Remove the answers that need not wait for a commit from `effects`, and return them.
 
     A resumed session was stored before its first welcome. But its view may show a generation that
-    is not stored yet, so the view stays behind as a push. The loss of a session may not be stored
-    either, so its client is refused like a new one.
+    is not stored yet, so the view stays behind as a push. Until the loss of a session is stored,
+    its client is refused like a new one.
 
     Args:
         resuming: tests if a connection awaits the answer to a hello that named its session.
+        is_loss_stored: tests if the storage lacks that session too. While slow commits follow each
+            other, its client would otherwise never learn that it needs a new one.
         for_tool: tests if an answer goes to a tool that only reads.
         why: the reason why nothing can be stored.
     """
@@ -112,7 +115,8 @@ def take_answers(
                     welcome = replace(welcome, view=None)
                 answers.append(Send(conn, request_id, welcome))
             case Send(conn, request_id, Error(code=code)) if code in _GONE and resuming(conn):
-                answers.append(Send(conn, request_id, refusal(why)))
+                is_final = code == ErrorCode.SESSION_LOST and is_loss_stored(conn)
+                answers.append(effect if is_final else Send(conn, request_id, refusal(why)))
             case _:
                 kept.append(effect)
     effects[:] = kept

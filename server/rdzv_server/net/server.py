@@ -23,6 +23,7 @@ from rdzv_server.core.durable.saving import by_run
 from rdzv_server.core.rules import silence
 from rdzv_server.core.rules.tcpstore import shut_out
 from rdzv_server.core.settings import Identity, Settings
+from rdzv_server.core.state.records import key_bytes
 from rdzv_server.core.state.tcpstore import SHARED
 from rdzv_server.health import CommitStats, Health, Starvation
 from rdzv_server.log import Throttle
@@ -331,7 +332,7 @@ class Server:
 
     def _count_abandoned(self, connection: Connection | None) -> None:
         """Count a new client that hangs up or is replaced before its welcome."""
-        if connection and connection.backlog and not (connection.greeted or connection.resuming):
+        if connection and connection.backlog and not (connection.greeted or connection.resumes):
             self._group_commit.charge(connection.backlog.abandoned, 1)
 
     def _charge(
@@ -469,10 +470,15 @@ class Server:
 
         def resuming(conn: int) -> bool:
             connection = self._connections.get(conn)
-            return connection is not None and connection.resuming and not connection.greeted
+            return bool(connection and connection.resumes and not connection.greeted)
 
+        def is_loss_stored(conn: int) -> bool:
+            resume = self._connections[conn].resumes
+            return resume is not None and is_stored(key_bytes(("session", resume.session)))
+
+        is_stored, for_tool = self._group_commit.is_stored, self.core.answers_query
         why = self.tables.read_only
-        if answers := read_only.take_answers(effects, resuming, self.core.answers_query, why):
+        if answers := read_only.take_answers(effects, resuming, is_loss_stored, for_tool, why):
             self._execute(answers)
 
     # --- effects ------------------------------------------------------------------------------

@@ -94,6 +94,8 @@ class GroupCommit:
         """These go into the next commit."""
         self._again: dict[bytes, bytes | None] = {}
         """So does a commit that failed. It has passed through the bundle already."""
+        self._writing: set[bytes] = set()
+        """The keys of the commit in progress, and of those that have failed before it."""
         self._waiting: deque[tuple[int, list[Effect]]] = deque()
         """Each step's effects, with the number of the commit that they wait for."""
         self._topics: dict[tuple[str, str], tuple[Broadcast, list[Effect]]] = {}
@@ -144,6 +146,10 @@ class GroupCommit:
                 self._charges[number] = Counter()
             self._charges[number][account] += size
             account.add(size)
+
+    def is_stored(self, key: bytes) -> bool:
+        """Return True if no change of this record is waiting for a commit."""
+        return key not in self._changes and key not in self._writing
 
     def waiting(self) -> list[list[Effect]]:
         """Return the waiting effects of each step. The caller may edit these lists in place."""
@@ -221,6 +227,7 @@ class GroupCommit:
         if self._closed:
             return
         changes = {**self._again, **self._bundles.next_commit(self._changes)}
+        self._writing.update(self._changes)
         self._again, self._changes = {}, {}
         self._hold_large_writes()
         number, self._next = self._next, self._next + 1
@@ -273,6 +280,7 @@ class GroupCommit:
         if self._closed:
             return
         self._stop_watching()
+        self._writing.clear()
         if self._failed or self._hung:
             self._failed = self._hung = False
             self._trouble("")

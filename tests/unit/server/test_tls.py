@@ -206,6 +206,7 @@ def test_a_bad_file_is_named_with_the_expected_content(files: Files) -> None:
     rubbish.chmod(0o600)
     open_to_all = files.write("open.pem", files.ca.issue_cert("server"))
     open_to_all.chmod(0o644)
+    rsa = files.write("rsa.pem", files.ca.issue_cert("server", key_type=trustme.KeyType.RSA))
     missing = files.folder / "missing"
     cut_short = files.folder / "chain.pem"
     cut_short.write_bytes(good.read_bytes() + files.ca.cert_pem.bytes()[:200])
@@ -215,6 +216,7 @@ def test_a_bad_file_is_named_with_the_expected_content(files: Files) -> None:
         (rubbish, None, None, f"TLS certificate {rubbish}: it contains no PEM certificate"),
         (good, missing, None, f"TLS key {missing}: No such file"),
         (good, other, None, f"TLS key {other}: the key does not match the certificate"),
+        (good, rsa, None, f"TLS key {rsa}: the key does not match the certificate"),
         (good, rubbish, None, f"TLS key {rubbish}: the expected PEM data is missing"),
         (open_to_all, None, None, f"TLS certificate {open_to_all}: it holds the key: others can"),
         (good, None, missing, f"TLS client CA {missing}: No such file"),

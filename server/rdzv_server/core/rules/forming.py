@@ -180,7 +180,7 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
         keys.drop_if_resubmitted(tables, run)
         generations.form(tables, run, decision.participants, decision.reason)
         return None
-    if ends_at <= tables.t and _kept_nodes_out(tables):
+    if ends_at <= tables.t and _kept_nodes_out(tables, ends_at):
         ends_at = tables.t + REQUEUE_S
     elif ends_at <= tables.t and not tcpstore.being_opened(run):
         _refuse_late(tables, run, policy, obstacle)
@@ -194,11 +194,15 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
     return ends_at if run.joins else None
 
 
-def _kept_nodes_out(tables: Tables) -> bool:
-    """Return True if the server itself may be the reason that nodes are missing."""
+def _kept_nodes_out(tables: Tables, ends_at: float) -> bool:
+    """Return True if the server itself may be the reason that nodes are missing.
+
+    `ends_at` has moved with each failure of the storage. So the gaps between failures add up, and a
+    commit that hangs every few seconds cannot put the timeout off for good.
+    """
     if tables.read_only or silence.is_outage(tables):
         return True
-    return tables.t < max(tables.writable_at, tables.silence.ended_at) + RETURN_S
+    return tables.t < max(min(tables.writable_at, ends_at), tables.silence.ended_at) + RETURN_S
 
 
 def _note_min(tables: Tables, run: Run, policy: Policy) -> None:

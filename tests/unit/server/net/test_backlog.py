@@ -758,6 +758,41 @@ async def test_a_session_that_resumes_behind_a_slow_commit_holds_one_connection(
     assert (await last.expect(msg.Welcome)).resumed
 
 
+@pytest.mark.parametrize("loss", ["stored", "being written", "waiting"])
+async def test_a_commit_that_hangs_hides_the_loss_of_a_session_only_until_that_is_stored(
+    serve: Serve, disk: Mock, monkeypatch: pytest.MonkeyPatch, loss: str
+) -> None:
+    monkeypatch.setattr(group_commit, "HANG_S", 600)
+    rig, stored = await serve(stored=Stored(disk, {}, "disk")), threading.Event()
+    writer, lost = await rig.node("writer", 600), await rig.connect(PREAMBLE)
+    welcome = await lost.ask(hello_of("a"), msg.Welcome)
+    commit = rig.server._group_commit
+
+    async def hang() -> None:
+        disk.commit.side_effect = lambda *_: stored.wait(60)
+        writer.send(msg.KvSet(key="k", value=b"v"))
+        await until(lambda: bool(commit._writing))
+
+    try:
+        await until(lambda: commit.clean)
+        if loss == "waiting":
+            await hang()
+        elif loss == "being written":
+            disk.commit.side_effect = lambda *_: stored.wait(60)
+        rig.skip(welcome.lease_ms / 1000 + 1)
+        await until(lambda: welcome.session not in rig.server.tables.sessions)
+        if loss == "stored":
+            await until(lambda: commit.clean)
+            await hang()
+        rig.server._trouble("it hangs")
+        resume = msg.Resume(welcome.epoch, welcome.session, welcome.token)
+        again = await rig.connect(PREAMBLE)
+        answer = await again.ask(hello_of("a", resume=resume), msg.Error)
+    finally:
+        stored.set()
+    assert answer.code == (ErrorCode.SESSION_LOST if loss == "stored" else ErrorCode.SERVER_BUSY)
+
+
 async def test_only_a_barrier_with_a_payload_waits_while_too_much_is_unsent(rig: Rig) -> None:
     node, other = [await rig.node(name, 60) for name in "ab"]
     (run,) = rig.server.backlogs._by_run.values()

@@ -14,7 +14,8 @@ def test_the_welcome_of_a_new_session_waits_until_the_session_is_stored() -> Non
     assert welcome is not None
     new, resumed = Send(1, 1, welcome), Send(2, 1, welcome)
     effects: list[Effect] = [new, resumed]
-    assert take_answers(effects, lambda conn: conn == 2, lambda send: False, "full") == [resumed]
+    answers = take_answers(effects, lambda conn: conn == 2, bool, lambda send: False, "full")
+    assert answers == [resumed]
     assert effects == [new]
 
 

@@ -8,6 +8,7 @@ from rdzv.torch.inprocess.patience import EARLY_ENDS_MAX, LEFT_IDLE, LEFT_ON_SIG
 from rdzv.torch.inprocess.worker.exchange import TORN, TrainingState
 from rdzv.torch.inprocess.worker.groups import is_collective_error
 from rdzv.torch.inprocess.worker.link import Link, Stay
+from rdzv.torch.inprocess.worker.tally import SETTLE_S
 
 log = logging.getLogger("rdzv")
 
@@ -22,6 +23,7 @@ class EarlyEnds:
         """A peer has once sent it the state."""
         self._doubt = ""
         """Why it may have completed this world's block too early."""
+        self._doubted_at = 0.0
         self._count = 0
 
     @property
@@ -51,12 +53,14 @@ class EarlyEnds:
         stay = self._link.stay
         if (self.is_idle_newcomer or stay.joins_training) and not stay.all_steps:
             log.warning("rdzv: %s", PREMATURE)
-            self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
-        elif self._has_only_counted:
-            self._doubt, stay.doubted_at = LEFT_IDLE, time.monotonic()
+            self._doubt = LEFT_IDLE
+        elif self._link.counts_steps and not self.has_stepped:  # An object may hide its counters.
+            self._doubt = LEFT_IDLE
         elif self._link.signals.any:
-            self._doubt, stay.doubted_at = LEFT_ON_SIGNAL, time.monotonic()
-        self._state.is_doubted |= bool(self._doubt)
+            self._doubt = LEFT_ON_SIGNAL
+        if self._doubt:
+            self._state.is_doubted = True
+            self._doubted_at = stay.doubted_at = time.monotonic()
 
     def leave_if_proved(self, stay: Stay) -> None:
         """Call this in the next world. A restart would not help, and a failure may end the job."""
@@ -67,3 +71,5 @@ class EarlyEnds:
         if self._count >= EARLY_ENDS_MAX:
             self._link.leave(doubt)
             self._link.pause(for_good=True)
+        # A destroyed group ends a world at once, and the others' signals may be on their way.
+        time.sleep(max(0.0, self._doubted_at + SETTLE_S - time.monotonic()))

@@ -393,13 +393,13 @@ class _Trainer(Ordinary):
         )
 
     def _complete(self) -> None:
+        self._early.note_completion()  # If it has destroyed its group, the world may be over.
         self._gate.check()
         source = "" if self._world is None else self._world.restored_from
         is_idle = self._link.counts_steps and not self._link.stay.all_steps
         if is_idle and (cut_short := self._generators.cut_short(source)):
             self._end(Did.FAIL, cut_short)
             raise RuntimeError(cut_short)
-        self._early.note_completion()
         try:
             have_all = self._groups.gap.await_completion(self._link.complete)
         except (KeyboardInterrupt, SystemExit) as error:

@@ -7,7 +7,7 @@ from rdzv_proto import limits
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import CloseRun, Policy, ShowHistory
 from rdzv_server.core.events import StorageTrouble
-from rdzv_server.core.rules import generations
+from rdzv_server.core.rules import forming, generations
 from rdzv_server.core.rules.views import PROGRESS_S
 from rdzv_server.core.settings import Settings
 from tests.lab import RUN, Lab, Node, beat_all, policy, some
@@ -690,6 +690,19 @@ def test_s28_a_storage_failure_does_not_use_up_the_join_timeout(lab: Lab) -> Non
     assert a.answer is None
     lab.advance(2)
     assert a.code is ErrorCode.JOIN_TIMEOUT
+
+
+def test_commits_that_hang_again_and_again_only_delay_the_join_timeout(lab: Lab) -> None:
+    a = lab.node("a", rules=policy(2, join_timeout_s=10), lease_s=600).join()
+    writable_s = 0
+    while a.answer is None and writable_s < 60:
+        lab.handle(StorageTrouble("a commit is slow"))
+        lab.advance(1)
+        lab.handle(StorageTrouble(""))
+        lab.advance(2)
+        writable_s += 2
+    assert a.code is ErrorCode.JOIN_TIMEOUT
+    assert 10 + forming.RETURN_S <= writable_s <= 10 + forming.RETURN_S + 3
 
 
 def test_s28_a_run_is_not_forgotten_while_its_clients_are_kept_out() -> None:

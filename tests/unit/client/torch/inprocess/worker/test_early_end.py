@@ -5,9 +5,11 @@ from unittest.mock import Mock
 import pytest
 
 from rdzv.torch.inprocess.checks.laps import Laps
+from rdzv.torch.inprocess.worker import early_end
 from rdzv.torch.inprocess.worker.early_end import EarlyEnds
 from rdzv.torch.inprocess.worker.exchange import TORN
 from rdzv.torch.inprocess.worker.link import WorldEnded
+from rdzv.torch.inprocess.worker.tally import SETTLE_S
 
 VERSION = 30
 
@@ -68,3 +70,25 @@ def test_a_count_without_a_step_is_doubted_but_kept_after_a_failed_barrier(
     early.note_end(WorldEnded())  # A world that ends before its `restore` changes nothing.
     has_only_counted = bool(epochs) and not has_stepped
     assert (state.is_doubted, state.version) == (has_only_counted, VERSION)
+
+
+@pytest.mark.parametrize("has_stepped", [False, True])
+def test_a_completion_without_a_step_is_doubted_even_if_no_counter_shows(has_stepped: bool) -> None:
+    link = Mock(laps=Laps(), signals=Mock(any=False), stay=Mock(joins_training=False))
+    early = EarlyEnds(link, state := Mock(is_doubted=False))
+    early.has_stepped = has_stepped
+    early.note_completion()
+    assert state.is_doubted != has_stepped
+
+
+def test_the_second_try_gives_the_others_time_for_their_signals(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock, link = Mock(**{"monotonic.return_value": 8.0}), Mock()
+    monkeypatch.setattr(early_end, "time", clock)
+    early = EarlyEnds(link, Mock())
+    early.has_stepped = True
+    early.note_completion()
+    early.leave_if_proved(Mock(retries=1))
+    clock.sleep.assert_called_once_with(SETTLE_S)
+    link.leave.assert_not_called()
