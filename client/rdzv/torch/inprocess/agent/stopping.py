@@ -21,6 +21,7 @@ class Stopping:
         self._pool, self._warn = pool, warn
         self._signal_at = self._kill_at = self._kill_silent_at = math.inf
         self._shutdown_until = -math.inf
+        self._awaits_exit = False
         self._shells = _Shells(pool, warn)
         self._may_save: Callable[[], bool] | None = None
         """Set from a failure until the other workers have had their chance to save."""
@@ -43,8 +44,7 @@ class Stopping:
     def act(self, now: float) -> float:
         """Return when to call this again."""
         if now >= self._signal_at:
-            self._pool.stop_the_rest()
-            self._signal_at = math.inf
+            self._signal_the_rest(now)
         if now >= self._kill_silent_at:
             self._pool.kill(unless=Did.SHUT)
             self._kill_silent_at = math.inf
@@ -54,6 +54,18 @@ class Stopping:
         is_saving = self._kill_at < math.inf and self._may_save is not None and self._may_save()
         shells_at = self._shells.act(now, is_saving=is_saving)
         return min(self._signal_at, self._kill_at, self._kill_silent_at, shells_at)
+
+    def _signal_the_rest(self, now: float) -> None:
+        """A worker may save for long, and then exit with 0. torchrun would not stop the others."""
+        if not any(worker.gone for worker in self._pool.workers):
+            self._signal_at, self._awaits_exit = now + CHECK_S, True
+        elif (
+            self._awaits_exit
+        ):  # After another exit code, torchrun's signal should be the only one.
+            self._signal_at, self._awaits_exit = now + STOPPING_S, False
+        else:
+            self._pool.stop_the_rest()
+            self._signal_at = math.inf
 
     def _kill(self, now: float) -> None:
         pool = self._pool
@@ -67,9 +79,10 @@ class Stopping:
         may_save, self._may_save = self._may_save, None
         if may_save and may_save() and pool.kill_failed():  # That brings the others their signal.
             self._signal_at, self._kill_at = now + CHECK_S, now + pool.shutdown_s + STOPPING_S
+            self._awaits_exit = False
         else:
             pool.kill()
-            self._kill_at = math.inf
+            self._signal_at = self._kill_at = math.inf
 
 
 class _Shells:

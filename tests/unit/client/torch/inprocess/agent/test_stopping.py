@@ -8,6 +8,7 @@ import pytest
 
 from rdzv.torch.inprocess.agent.stopping import Stopping
 from rdzv.torch.inprocess.channel import Did
+from rdzv.torch.inprocess.patience import CHECK_S, STOPPING_S
 
 pytestmark = pytest.mark.torch
 
@@ -25,6 +26,19 @@ def test_workers_have_the_shutdown_timeout_once_one_has_exited(gone: bool, kille
         assert not pool.kill.called
         now = due
     assert (now, pool.kill.call_count) == (killed_at, 1)
+
+
+@pytest.mark.parametrize("exits_at", [10, 75])
+def test_the_others_get_their_signal_even_if_a_worker_saves_for_long(exits_at: int) -> None:
+    stopping = Stopping(pool := pool_with(gone=False), Mock())
+    stopping.after_failure(0, 30, 600, lambda: True)
+    now = due = 0.0
+    while due < math.inf and not (pool.workers[0].gone and pool.stop_the_rest.called):
+        pool.stop_the_rest.reset_mock()
+        now = due
+        pool.workers[0].gone = now >= exits_at
+        due = stopping.act(now)
+    assert now == pytest.approx(max(30, exits_at + STOPPING_S), abs=CHECK_S)
 
 
 def signals_to_a_shell(stopping: Stopping, pool: Mock) -> dict[float, int]:
