@@ -115,7 +115,7 @@ def take_answers(
                     welcome = replace(welcome, view=None)
                 answers.append(Send(conn, request_id, welcome))
             case Send(conn, request_id, Error(code=code)) if code in _GONE and resuming(conn):
-                is_final = code == ErrorCode.SESSION_LOST and is_loss_stored(conn)
+                is_final = is_loss_stored(conn)
                 answers.append(effect if is_final else Send(conn, request_id, refusal(why)))
             case _:
                 kept.append(effect)

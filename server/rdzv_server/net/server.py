@@ -474,7 +474,11 @@ class Server:
 
         def is_loss_stored(conn: int) -> bool:
             resume = self._connections[conn].resumes
-            return resume is not None and is_stored(key_bytes(("session", resume.session)))
+            assert resume is not None, "a loss without a session"
+            if resume.epoch != self.tables.identity.epoch:
+                return is_stored(key_bytes(("meta",)))
+            is_hidden = resume.session in self.tables.sessions  # It belongs to another run.
+            return is_hidden or is_stored(key_bytes(("session", resume.session)))
 
         is_stored, for_tool = self._group_commit.is_stored, self.core.answers_query
         why = self.tables.read_only

@@ -181,6 +181,8 @@ def _try_to_form(tables: Tables, run: Run) -> float | None:
         generations.form(tables, run, decision.participants, decision.reason)
         return None
     if ends_at <= tables.t and _kept_nodes_out(tables, ends_at):
+        if silence.is_outage(tables):  # A slow commit may follow, and needs the whole `RETURN_S`.
+            run.renewed_at = max(run.renewed_at, tables.t - policy.join_timeout_ms / 1000)
         ends_at = tables.t + REQUEUE_S
     elif ends_at <= tables.t and not tcpstore.being_opened(run):
         _refuse_late(tables, run, policy, obstacle)

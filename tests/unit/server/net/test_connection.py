@@ -17,6 +17,7 @@ from rdzv_server.net.admission import Admission, Stage
 from rdzv_server.net.auth import Delays, Gate
 from rdzv_server.net.pacing import NO_RUN
 from rdzv_server.net.stream import CLOSED_MS
+from rdzv_server.storage.base import StorageError, Stored
 from tests.unit.server.net.conftest import Logged, Serve
 from tests.unit.server.net.peers import MASTER, M, Peer, Rig, hello_of, join_of, prove
 from tests.unit.server.net.waiting import until
@@ -253,6 +254,39 @@ async def test_t11_the_refused_hellos_of_one_token_protect_only_half_of_the_plac
         await prove_in_a_place(rig, hello, token)
     await prove_in_a_place(rig, hello, MASTER)
     assert +rig.server.admission._by_stage == {Stage.CREDIBLE: 2 + 1, Stage.SPOKE: 2}
+
+
+async def test_a_failed_commit_shows_a_tenant_nothing_of_other_runs_sessions(
+    serve: Serve, gate: Gate
+) -> None:
+    rig = await serve(gate=gate, stored=Stored(disk := Mock(), {}, "disk"))
+    node, welcome = await enter(rig, msg.Welcome)
+    disk.commit.side_effect = StorageError("no room", "io")
+    node.send(join_of(1))
+    await until(lambda: bool(rig.server.tables.read_only))
+    for session in (welcome.session, welcome.session + 1):
+        hello = hello_of("spy", "other", resume=msg.Resume(welcome.epoch, session, bytes(16)))
+        _, answer = await enter(rig, msg.Error, hello, MASTER.derive(Grant(Scope.JOIN, "other")))
+        assert answer.code == ErrorCode.SESSION_LOST
+    disk.commit.side_effect = None
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+async def test_a_failed_commit_hides_a_new_epoch_only_until_that_is_stored(
+    serve: Serve, gate: Gate, is_stored: bool
+) -> None:
+    disk, failure = Mock(), StorageError("no room", "io")
+    disk.commit.side_effect = None if is_stored else failure
+    rig = await serve(gate=gate, stored=Stored(disk, {}, "disk"))
+    if is_stored:
+        node, _ = await enter(rig, msg.Welcome)
+        disk.commit.side_effect = failure
+        node.send(msg.KvSet(key="k", value=b"v"))
+    await until(lambda: bool(rig.server.tables.read_only))
+    earlier = msg.Resume(rig.server.tables.identity.epoch - 1, 1, bytes(16))
+    _, answer = await enter(rig, msg.Error, hello_of("old", resume=earlier))
+    assert answer.code == (ErrorCode.UNKNOWN_EPOCH if is_stored else ErrorCode.SERVER_BUSY)
+    disk.commit.side_effect = None
 
 
 async def test_an_accepted_hello_needs_no_place_while_it_waits_for_the_storage(

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, Literal, NoReturn
@@ -108,8 +108,8 @@ class Stay:
     doubted_at: float = math.inf
     """When it completed the block, if that may be too early and the agent has yet to be told."""
     early_peers: tuple[Order, ...] = ()
-    group: Callable[[], Any] = field(default=lambda: None)
-    """Returns the default group. DDP keeps it open even if the script destroys it."""
+    groups: Mapping[int, Any] = field(default_factory=dict)
+    """Weak references to its process groups, by their keys in a tally."""
 
     @property
     def all_steps(self) -> int:

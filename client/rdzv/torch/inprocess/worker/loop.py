@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import sys
-import weakref
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -73,7 +72,7 @@ from rdzv.torch.inprocess.worker.link import Interrupted, Link, Stay, WorldEnded
 from rdzv.torch.inprocess.worker.ordinary import Load, Ordinary
 from rdzv.torch.inprocess.worker.release import release_old_world
 from rdzv.torch.inprocess.worker.stateless import exit_stateless, without_cleanup
-from rdzv.torch.inprocess.worker.tally import report_tally
+from rdzv.torch.inprocess.worker.tally import remember_groups, report_tally
 from rdzv.torch.inprocess.worker.transfers import Transfers
 from rdzv.torch.inprocess.worker.world import World
 
@@ -290,6 +289,7 @@ class _Trainer(Ordinary):
 
     def restore(self, parts: Parts, load: Load | None, *, rebuilt: bool) -> str:
         self._link.counts_steps = bool(parts.optimizers)
+        remember_groups(self._link.stay)  # A sharded model has its mesh by now.
         has_trained = self._state.has_begun and self._state.version != BUILT
         if load is not None and self._state.version <= BUILT:
             self._link.handlers.mute_if_any()
@@ -509,7 +509,7 @@ class _Trainer(Ordinary):
             self._gate.check()
             self.is_ordinary = not self._groups.open(stay)
             self._connected_in = min(self._connected_in, stay.number)
-            stay.group = weakref.ref(dist.group.WORLD)
+            remember_groups(stay)
             link.tell(Did.CONNECT)
             world = World(self, stay.reason)
             if self.is_ordinary:

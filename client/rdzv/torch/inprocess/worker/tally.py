@@ -8,7 +8,9 @@ That must be proved even if it exits: NCCL may not notice, and a child may keep 
 import contextlib
 import math
 import time
+import weakref
 import zlib
+from collections.abc import Mapping
 
 import torch
 from torch.distributed import distributed_c10d as c10d
@@ -25,14 +27,31 @@ SETTLE_S = 1.0
 
 
 def tally(backend: str = "") -> Tally:
+    return _counts(_open_groups(backend))
+
+
+def remember_groups(stay: Stay) -> None:
+    """DDP and a mesh keep their groups open even if the script destroys them."""
+    stay.groups = weakref.WeakValueDictionary(_open_groups(""))
+
+
+def _open_groups(backend: str) -> dict[int, c10d.ProcessGroup]:
     """The groups of one split share a name, so their ranks are part of the key."""
-    counts = {}
+    groups = {}
     for group, (backends, _) in list(c10d._world.pg_map.items()):
-        with contextlib.suppress(KeyError, RuntimeError):  # It is half built, or does not count.
+        with contextlib.suppress(KeyError, RuntimeError):  # It is half built.
             key = repr((group.group_name, list(c10d._world.pg_group_ranks[group])))
             number = DEFAULT if group is c10d._world.default_pg else zlib.crc32(key.encode())
             if backend in backends:
-                counts[number] = _count(group)
+                groups[number] = group
+    return groups
+
+
+def _counts(groups: Mapping[int, c10d.ProcessGroup]) -> Tally:
+    counts = {}
+    for number, group in groups.items():
+        with contextlib.suppress(RuntimeError):  # Its backend does not count.
+            counts[number] = _count(group)
     return counts
 
 
@@ -45,11 +64,8 @@ def _count(group: c10d.ProcessGroup) -> int:
 
 def report_tally(link: Link, stay: Stay) -> None:
     if not is_any_save_under_way():
-        stay.doubted_at, counts = math.inf, tally()
-        if not counts and (destroyed := stay.group()) is not None:
-            with contextlib.suppress(RuntimeError):
-                counts[DEFAULT] = _count(destroyed)
-        link.tell_tally(stay, counts)
+        stay.doubted_at = math.inf
+        link.tell_tally(stay, tally() or _counts(stay.groups))
 
 
 def report_if_doubted(link: Link, stay: Stay) -> None:

@@ -94,6 +94,20 @@ def test_a_join_times_out_only_when_the_missing_nodes_could_have_come(
         assert lab.reported("join_timeout")
 
 
+def test_a_slow_commit_after_an_outage_leaves_the_missing_nodes_their_time(lab: Lab) -> None:
+    rules = policy(3, join_timeout_s=20)
+    nodes = [lab.node(f"n{n}", peer=f"10.0.1.{n}", rules=rules).join() for n in range(2)]
+    lab.advance(40)
+    nodes = [node.resume() for node in nodes]
+    lab.handle(events.StorageTrouble("a commit is slow"))
+    beat_all(lab, nodes, 7)
+    lab.handle(events.StorageTrouble(""))
+    beat_all(lab, nodes, 3)
+    assert not lab.reported("join_timeout")
+    beat_all(lab, nodes, 4)
+    assert lab.reported("join_timeout")
+
+
 def test_silent_neighbours_with_a_short_lease_do_not_put_off_a_joins_timeout(lab: Lab) -> None:
     waiting = lab.node("a", lease_s=15, rules=policy(2, join_timeout_s=10)).join()
     for n in range(2):
