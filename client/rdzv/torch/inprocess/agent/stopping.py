@@ -56,8 +56,13 @@ class Stopping:
         return min(self._signal_at, self._kill_at, self._kill_silent_at, shells_at)
 
     def _signal_the_rest(self, now: float) -> None:
-        """A worker may save for long, and then exit with 0. torchrun would not stop the others."""
-        if not any(worker.gone for worker in self._pool.workers):
+        """A worker may save for long, and then exit with 0. torchrun would not stop the others.
+
+        But it would stop that save if one of them failed now.
+        """
+        workers = self._pool.workers
+        is_saving = any(Did.EXIT in one.said and not one.gone for one in workers)
+        if is_saving or not any(one.gone for one in workers):
             self._signal_at, self._awaits_exit = now + CHECK_S, True
         elif (
             self._awaits_exit

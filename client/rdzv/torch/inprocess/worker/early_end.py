@@ -5,7 +5,7 @@ import time
 
 from rdzv.exits import is_success
 from rdzv.torch.inprocess.patience import EARLY_ENDS_MAX, LEFT_IDLE, LEFT_ON_SIGNAL, PREMATURE
-from rdzv.torch.inprocess.worker.exchange import TORN, TrainingState
+from rdzv.torch.inprocess.worker.exchange import TORN, Doubt, TrainingState
 from rdzv.torch.inprocess.worker.groups import is_collective_error
 from rdzv.torch.inprocess.worker.link import Link, Stay
 from rdzv.torch.inprocess.worker.tally import SETTLE_S
@@ -47,7 +47,8 @@ class EarlyEnds:
             is_spoiled = self.is_idle_newcomer and is_success(error)
         if is_spoiled and self._state.has_replica and not self._link.must_stop:
             self._state.version = TORN
-        self._state.is_doubted |= self._has_only_counted  # It may have been in a last `barrier()`.
+        if self._has_only_counted:  # It may have been in a last `barrier()`.
+            self._state.doubt = max(self._state.doubt, Doubt.COUNTED)
 
     def note_completion(self) -> None:
         stay = self._link.stay
@@ -59,7 +60,7 @@ class EarlyEnds:
         elif self._link.signals.any:
             self._doubt = LEFT_ON_SIGNAL
         if self._doubt:
-            self._state.is_doubted = True
+            self._state.doubt = Doubt.COMPLETED
             self._doubted_at = stay.doubted_at = time.monotonic()
 
     def leave_if_proved(self, stay: Stay) -> None:

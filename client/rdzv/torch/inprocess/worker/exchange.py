@@ -5,6 +5,7 @@ wins, and its holders send it to the ranks that need it.
 """
 
 import contextlib
+import enum
 import logging
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -50,6 +51,16 @@ class StateLostError(Exception):
     """No rank can provide the state."""
 
 
+class Doubt(enum.IntEnum):
+    """Why a worker may have left the loop over its data before the others, and counted on."""
+
+    NONE = 0
+    COUNTED = 1
+    """It has moved a counter without a step. A healthy rank may do so before its first step."""
+    COMPLETED = 2
+    """It has completed the block without a step, or after a signal."""
+
+
 class Offer(NamedTuple):
     """The shard that a rank has, and the one that it needs in this world."""
 
@@ -64,7 +75,7 @@ class Offer(NamedTuple):
     loads: int = 0
     """1 if its script has passed `load`."""
     doubted: int = 0
-    """1 if it may have completed the block too early, and counted all epochs on its way out."""
+    """Its `Doubt`."""
 
 
 class Handover(NamedTuple):
@@ -96,10 +107,8 @@ def without_strays(offers: Sequence[Offer]) -> list[Offer]:
 
 def without_doubted(offers: Sequence[Offer]) -> list[Offer]:
     """Use such a state only if no other rank has it. All its holders may have had a signal."""
-    safe = {one[:2] for one in offers if not one.doubted}
-    return [
-        one._replace(version=TORN) if one.doubted and one[:2] in safe else one for one in offers
-    ]
+    least = {one[:2]: one.doubted for one in sorted(offers, key=lambda one: -one.doubted)}
+    return [one._replace(version=TORN) if one.doubted > least[one[:2]] else one for one in offers]
 
 
 def choose(offers: Sequence[Offer]) -> Handover | None:
@@ -213,8 +222,7 @@ class TrainingState:
         """It is empty for a whole model, and for a shard that no other rank has."""
         self.has_replica = False
         """Another rank of the last world has the same weights."""
-        self.is_doubted = False
-        """The worker may have left the loop over its data before the others."""
+        self.doubt = Doubt.NONE
         self._own = self._origin = own_origin()
         self._parts: Parts | None = None
         self._capture: Capture | None = None
@@ -276,7 +284,7 @@ class TrainingState:
         # A version must never name two different states.
         is_newest = live and handover is not None and handover.version == newest
         self.version = newest if is_newest else max(newest, BUILT) + 1
-        self._parts, self.has_begun, self.is_doubted = parts, True, False
+        self._parts, self.has_begun, self.doubt = parts, True, Doubt.NONE
         holders = [one.needs for one in offers].count(shard := parts.shard)
         self.has_replica = holders > 1
         self.replicated_shard = str(shard) if 1 < holders < len(offers) else ""
@@ -329,7 +337,7 @@ class TrainingState:
         values = self._capture.compared(), [Packed(b"", self._capture.statistics)]
         checksums = map(self._courier.checksum, values) if compares else ()
         mine = Offer(self.version, has, parts.shard, int(parts.split_by_hand), *checksums)
-        mine = mine._replace(loads=int(self._loads), doubted=int(self.is_doubted and compares))
+        mine = mine._replace(loads=int(self._loads), doubted=int(self.doubt) if compares else 0)
         return without_strays(without_doubted([Offer(*row) for row in self._courier.gather(mine)]))
 
     def _hand_over(

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.torch
 
 
 def pool_with(*, gone: bool) -> Mock:
-    return Mock(shutdown_s=120, workers=[Mock(gone=gone), Mock(gone=False)])
+    return Mock(shutdown_s=120, workers=[Mock(gone=gone, said={}), Mock(gone=False, said={})])
 
 
 @pytest.mark.parametrize(("gone", "killed_at"), [(False, 30), (True, 120)])
@@ -41,6 +41,18 @@ def test_the_others_get_their_signal_even_if_a_worker_saves_for_long(exits_at: i
     assert now == pytest.approx(max(30, exits_at + STOPPING_S), abs=CHECK_S)
 
 
+def test_no_worker_gets_a_signal_while_one_saves_after_its_exit_with_0() -> None:
+    pool = pool_with(gone=True)
+    pool.workers.append(Mock(gone=False, said={Did.EXIT: Mock()}))
+    (stopping := Stopping(pool, Mock())).after_failure(0, 30, 600, lambda: True)
+    stopping.act(30)
+    stopping.act(50)
+    pool.workers[-1].gone = True
+    pool.stop_the_rest.assert_not_called()
+    stopping.act(stopping.act(55))
+    pool.stop_the_rest.assert_called_once_with()
+
+
 def signals_to_a_shell(stopping: Stopping, pool: Mock) -> dict[float, int]:
     """The worker exits after 10 s, and its shell survives SIGTERM."""
     sent: dict[float, int] = {}
@@ -61,14 +73,14 @@ def signals_to_a_shell(stopping: Stopping, pool: Mock) -> dict[float, int]:
 def test_a_shell_that_outlives_its_failed_worker_is_asked_to_end_and_then_killed(
     is_only_node: bool, at: int
 ) -> None:
-    pool = Mock(shutdown_s=30, workers=[Mock(gone=False)], is_retried=False)
+    pool = Mock(shutdown_s=30, workers=[Mock(gone=False, said={})], is_retried=False)
     (stopping := Stopping(pool, Mock())).after_failure(0, 30, 600, lambda: is_only_node)
     assert signals_to_a_shell(stopping, pool) == {at: signal.SIGTERM, at + 30: signal.SIGKILL}
 
 
 @pytest.mark.parametrize("is_retried", [False, True])
 def test_after_the_loop_a_shell_is_ended_only_if_it_keeps_retrying(is_retried: bool) -> None:
-    pool = Mock(workers=[Mock(gone=False)], is_retried=is_retried)
+    pool = Mock(workers=[Mock(gone=False, said={})], is_retried=is_retried)
     assert bool(signals_to_a_shell(Stopping(pool, Mock()), pool)) == is_retried
 
 

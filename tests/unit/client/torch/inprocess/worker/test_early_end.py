@@ -7,7 +7,7 @@ import pytest
 from rdzv.torch.inprocess.checks.laps import Laps
 from rdzv.torch.inprocess.worker import early_end
 from rdzv.torch.inprocess.worker.early_end import EarlyEnds
-from rdzv.torch.inprocess.worker.exchange import TORN
+from rdzv.torch.inprocess.worker.exchange import TORN, Doubt
 from rdzv.torch.inprocess.worker.link import WorldEnded
 from rdzv.torch.inprocess.worker.tally import SETTLE_S
 
@@ -23,7 +23,7 @@ def version_after(
     must_stop: bool = False,
 ) -> object:
     link = Mock(laps=Laps(), counts_steps=True, must_stop=must_stop)
-    state = Mock(version=VERSION, has_replica=has_replica, is_doubted=False)
+    state = Mock(version=VERSION, has_replica=has_replica, doubt=Doubt.NONE)
     progress = {"epoch": 0}
     early = EarlyEnds(link, state)
     early.got_state, early.has_stepped = True, has_stepped
@@ -60,7 +60,7 @@ def test_a_state_that_may_be_needed_is_kept(why: dict[str, bool]) -> None:
 def test_a_count_without_a_step_is_doubted_but_kept_after_a_failed_barrier(
     epochs: int, has_stepped: bool
 ) -> None:
-    link, state = Mock(laps=Laps()), Mock(version=VERSION, is_doubted=False)
+    link, state = Mock(laps=Laps()), Mock(version=VERSION, doubt=Doubt.NONE)
     early, progress = EarlyEnds(link, state), {"epoch": 0}
     early.has_stepped = has_stepped
     link.laps.begin([progress])
@@ -69,16 +69,17 @@ def test_a_count_without_a_step_is_doubted_but_kept_after_a_failed_barrier(
     link.laps.end(0)
     early.note_end(WorldEnded())  # A world that ends before its `restore` changes nothing.
     has_only_counted = bool(epochs) and not has_stepped
-    assert (state.is_doubted, state.version) == (has_only_counted, VERSION)
+    assert state.doubt == (Doubt.COUNTED if has_only_counted else Doubt.NONE)
+    assert state.version == VERSION
 
 
 @pytest.mark.parametrize("has_stepped", [False, True])
 def test_a_completion_without_a_step_is_doubted_even_if_no_counter_shows(has_stepped: bool) -> None:
     link = Mock(laps=Laps(), signals=Mock(any=False), stay=Mock(joins_training=False))
-    early = EarlyEnds(link, state := Mock(is_doubted=False))
+    early = EarlyEnds(link, state := Mock(doubt=Doubt.NONE))
     early.has_stepped = has_stepped
     early.note_completion()
-    assert state.is_doubted != has_stepped
+    assert state.doubt == (Doubt.NONE if has_stepped else Doubt.COMPLETED)
 
 
 def test_the_second_try_gives_the_others_time_for_their_signals(

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.torch
 
 SHARDS = st.integers(0, 2)
 
-OFFERS = st.builds(Offer, st.integers(TORN, 3), SHARDS, SHARDS, doubted=st.integers(0, 1))
+OFFERS = st.builds(Offer, st.integers(TORN, 3), SHARDS, SHARDS, doubted=st.integers(0, 2))
 
 
 @given(st.lists(OFFERS, min_size=1, max_size=8))
