@@ -2,9 +2,9 @@
 PYTHON ?= python3
 VENV ?= .venv
 CONDA ?= micromamba
-TORCH_SPEC ?= torch==2.13.0
+TORCH_SPEC ?= torch==2.16.0
 # The NCCL for tests without a GPU. It gets its own folder, so that it cannot replace torch's copy.
-NCCL_SPEC ?= nvidia-nccl-cu13==2.28.9
+NCCL_SPEC ?= nvidia-nccl-cu13==2.32.7
 # The oldest version that pyproject.toml allows of each dependency. A test runs with these.
 OLDEST := $(shell sed -nE 's/^    "([a-z-]+)>=([0-9.]+).*/\1==\2/p' pyproject.toml)
 SEEDS ?= 0-1999
@@ -192,7 +192,7 @@ clean:  ## remove the virtual environment, caches and build output
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .matrix dist
 
 $(VENV)/ready: $(INPUTS)
-	@$(PYTHON) -c 'import sys; sys.exit("rdzv needs Python 3.10 or later, this is " + sys.version.split()[0] if sys.version_info < (3, 10) else 0)'
+	@$(PYTHON) -c 'import sys; sys.exit("rdzv needs Python 3.15 or later, this is " + sys.version.split()[0] if sys.version_info < (3, 15) else 0)'
 	@echo "setting up $(VENV) (once)"
 	@# To create it again with another Python would mix the two.
 	@test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)

@@ -3,7 +3,7 @@
 #     docker build -f deploy/Dockerfile -t rdzv .
 #
 # docs/operate/container.md explains how to run it.
-ARG BASE_IMAGE=python:3.13-slim-bookworm
+ARG BASE_IMAGE=python:3.15-slim-bookworm
 
 FROM ${BASE_IMAGE} AS build
 # For builds behind a mirror or without a network: `--build-arg PIP_INDEX_URL=…`. pip reads them

@@ -10,7 +10,7 @@ assert a.ended.kind == "lost"
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import structs
 
@@ -27,7 +27,6 @@ from tests.invariants import core
 from tests.invariants.core import Monitor, check_effects
 from tests.invariants.stored import check_restored, check_stored, save
 
-M = TypeVar("M")
 EPOCH = 1_000
 RUN = "llama"
 
@@ -59,13 +58,13 @@ def identity(epoch: int = EPOCH) -> Identity:
     return Identity("rdzv test", f"i{epoch}", epoch, hashlib.sha256(b"key").digest())
 
 
-def expect(kind: type[M], value: object) -> M:
+def expect[M](kind: type[M], value: object) -> M:
     """Assert that a value has this type, and return it."""
     assert isinstance(value, kind), value
     return value
 
 
-def some(value: M | None) -> M:
+def some[M](value: M | None) -> M:
     """Assert that a value is not None, and return it."""
     assert value is not None
     return value
@@ -101,17 +100,17 @@ class Wire:
     def replies(self, request_id: int) -> list[msg.AnyReply | msg.AnyPush]:
         return [m for r, m in self.got if r == request_id and r]
 
-    def last(self, kind: type[M]) -> M | None:
+    def last[M](self, kind: type[M]) -> M | None:
         return next((m for _, m in reversed(self.got) if isinstance(m, kind)), None)
 
-    def all(self, kind: type[M]) -> list[M]:
+    def all[M](self, kind: type[M]) -> list[M]:
         return [m for _, m in self.got if isinstance(m, kind)]
 
 
 class StoreWire:
     """A TCPStore client's connection, which carries raw bytes."""
 
-    def __init__(self, lab: "Lab", conn: int) -> None:
+    def __init__(self, lab: Lab, conn: int) -> None:
         self.lab, self.conn = lab, conn
         self.sent = b""
         """The bytes from the server that the test has not read yet."""
@@ -299,13 +298,13 @@ class Lab:
         self.core = Coordinator(self.settings, started, durable=True)
         self.apply(self.core.resume(self.now, dict(self.stored)))
 
-    def node(self, name: str, **more: Any) -> "Node":
+    def node(self, name: str, **more: Any) -> Node:
         return Node(self, name, **more)
 
-    def nodes(self, *names: str, **more: Any) -> list["Node"]:
+    def nodes(self, *names: str, **more: Any) -> list[Node]:
         return [self.node(name, **more) for name in names]
 
-    def world(self, *names: str, rules: msg.Policy | None = None, **more: Any) -> list["Node"]:
+    def world(self, *names: str, rules: msg.Policy | None = None, **more: Any) -> list[Node]:
         """Form a generation of these nodes. By default the policy asks for exactly that many."""
         rules = rules or policy(len(names))
         nodes = self.nodes(*names, rules=rules, **more)
@@ -372,7 +371,7 @@ class Node:
         if hello:
             self.hello()
 
-    def hello(self, resume: msg.Resume | None = None) -> "Node":
+    def hello(self, resume: msg.Resume | None = None) -> Node:
         """Open a connection and say hello."""
         self.attempt += 1
         self.wire = self.lab.connect(self.peer, self.local)
@@ -399,7 +398,7 @@ class Node:
         assert self.welcome is not None
         return msg.Resume(self.welcome.epoch, self.welcome.session, self.welcome.token)
 
-    def resume(self) -> "Node":
+    def resume(self) -> Node:
         """Resume the session on a new connection."""
         return self.hello(self.resume_proof)
 
@@ -408,7 +407,7 @@ class Node:
     ) -> msg.AnyReply | msg.AnyPush | None:
         return self.lab.send(self.wire, request_id or next(self.ids), message)
 
-    def join(self, *, last: msg.Fence | None = None, again: bool = True, **more: Any) -> "Node":
+    def join(self, *, last: msg.Fence | None = None, again: bool = True, **more: Any) -> Node:
         """Send a join. With `again` it names the last generation, as a rejoining agent does."""
         if self.joined is not None:
             self.fence = self.joined.fence

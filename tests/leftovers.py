@@ -76,7 +76,7 @@ def _children() -> Iterator[str]:
     """Name the child processes, zombies included."""
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except (ChildProcessError, AttributeError):  # There is none, or this is not Linux.
+    except ChildProcessError, AttributeError:  # There is none, or this is not Linux.
         return
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with suppress(OSError):

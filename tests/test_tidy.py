@@ -32,7 +32,7 @@ def tracked(*patterns: str) -> list[Path]:
         listed = subprocess.run(
             ["git", "ls-files", *patterns], cwd=ROOT, capture_output=True, text=True, check=True
         ).stdout.splitlines()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("no git checkout")
     return [ROOT / name for name in listed if (ROOT / name).exists()]
 

@@ -1,8 +1,8 @@
 """The plug-in against several torch versions, each in a venv of its own: `make torch-matrix`.
 
-    python -m tests.torch_matrix [SPEC …]       (default: torch==2.6.0 and the newest)
+    python -m tests.torch_matrix [SPEC …]       (default: torch==2.15.0 and the newest)
 
-2.6 is the first release with the entry point group. Each version runs the tests that drive real
+2.15 is the first release for Python 3.15. Each version runs the tests that drive real
 torchrun agents through its own scripts. The venvs take gigabytes and stay in `.matrix`.
 """
 
@@ -13,9 +13,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / ".matrix"
-SPECS = ("torch==2.6.0", "torch")
+SPECS = ("torch==2.15.0", "torch")
 TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "msgpack", "trustme")
-WITH_TORCH = ("numpy<2.3", "accelerate", "transformers", "torchdata")
+WITH_TORCH = ("numpy", "accelerate", "transformers", "torchdata")
 """These come last and without our constraints, which would make pip replace an old torch."""
 
 TESTS = (

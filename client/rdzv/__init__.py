@@ -9,20 +9,16 @@
 Importing this package is cheap, because its modules are loaded on first use.
 """
 
-import importlib
 import logging
-from typing import TYPE_CHECKING
 
 from rdzv_proto import __version__
-
-if TYPE_CHECKING:
-    from rdzv import errors
-    from rdzv.aio import AsyncClient, AsyncGeneration
-    from rdzv.blocking import Client, Generation, Worker
-    from rdzv.errors import RdzvError
-    from rdzv.generation import EndedFlag, Member
-    from rdzv.kv import AsyncKv, Kv
-    from rdzv.operations import KeyEntry, Meeting, Swapped
+lazy from rdzv import errors
+lazy from rdzv.aio import AsyncClient, AsyncGeneration
+lazy from rdzv.blocking import Client, Generation, Worker
+lazy from rdzv.errors import RdzvError
+lazy from rdzv.generation import EndedFlag, Member
+lazy from rdzv.kv import AsyncKv, Kv
+lazy from rdzv.operations import KeyEntry, Meeting, Swapped
 
 __all__ = [
     "AsyncClient",
@@ -42,29 +38,5 @@ __all__ = [
     "errors",
 ]
 
-_HOME = {
-    "AsyncClient": "aio",
-    "AsyncGeneration": "aio",
-    "AsyncKv": "kv",
-    "Client": "blocking",
-    "Generation": "blocking",
-    "Kv": "kv",
-    "Worker": "blocking",
-    "EndedFlag": "generation",
-    "KeyEntry": "operations",
-    "Meeting": "operations",
-    "Member": "generation",
-    "Swapped": "operations",
-    "RdzvError": "errors",
-}
 
 logging.getLogger("rdzv").addHandler(logging.NullHandler())
-
-
-def __getattr__(name: str) -> object:
-    if name == "errors":
-        return importlib.import_module("rdzv.errors")
-    home = _HOME.get(name)
-    if home is None:
-        raise AttributeError(f"module 'rdzv' has no attribute {name!r}")
-    return getattr(importlib.import_module(f"rdzv.{home}"), name)

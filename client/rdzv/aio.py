@@ -10,7 +10,7 @@ Heartbeats run on a background thread, so a blocked event loop does not lose the
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Self
 
 from rdzv import arguments, operations
 from rdzv.base import BaseClient
@@ -163,7 +163,7 @@ class AsyncClient(BaseClient):
         except RuntimeError:  # Python gives no threads to a loop that outlives the main thread.
             self._engine.stop()
 
-    async def __aenter__(self) -> "AsyncClient":
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, _: object, error: BaseException | None, trace: object) -> None:

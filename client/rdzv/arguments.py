@@ -4,18 +4,16 @@ import math
 import numbers
 import operator
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv_proto import limits
-
-T = TypeVar("T")
 
 
 def wrong_type(value: object, what: str, wanted: str) -> TypeError:
     return TypeError(f"{what} must be {wanted}, not {type(value).__name__}")
 
 
-def instance(value: object, kind: type[T], what: str) -> T:
+def instance[T](value: object, kind: type[T], what: str) -> T:
     if not isinstance(value, kind):
         raise wrong_type(value, what, f"of type {kind.__name__}")
     return value
@@ -58,7 +56,7 @@ def optional_count(value: object, what: str) -> int | None:
     return number
 
 
-def several(values: Iterable[T], what: str) -> list[T]:
+def several[T](values: Iterable[T], what: str) -> list[T]:
     """Accept a collection, but not a string, which would be split into letters."""
     if isinstance(values, (str, bytes, bytearray)) or not hasattr(values, "__iter__"):
         raise wrong_type(values, what, "a list or another collection")

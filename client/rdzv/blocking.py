@@ -11,7 +11,7 @@ and after an interrupt as `drained`.
 """
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Self
 
 from rdzv import arguments, operations
 from rdzv.base import BaseClient
@@ -151,7 +151,7 @@ class Client(BaseClient):
         self._engine.stop_with(self._calls)
 
     @staticmethod
-    def from_env() -> "Worker":
+    def from_env() -> Worker:
         """Attach a training process that torchrun started to its agent's generation.
 
         Raises:
@@ -270,7 +270,7 @@ class Client(BaseClient):
         """Close the connection. A node that has not called `leave` counts as lost."""
         self._engine.stop()
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, _: object, error: BaseException | None, trace: object) -> None:
@@ -320,7 +320,7 @@ class Worker:
         """Close the connection."""
         self._engine.stop()
 
-    def __enter__(self) -> "Worker":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc: object) -> None:

@@ -54,14 +54,14 @@ class Credentials:
         return bool(self.tls_ca or self.tls_cert)
 
     @classmethod
-    def find(cls, environ: Mapping[str, str] | None = None, **given: str | None) -> "Credentials":
+    def find(cls, environ: Mapping[str, str] | None = None, **given: str | None) -> Credentials:
         """Use the given values, and take the missing ones from the environment."""
         environ = os.environ if environ is None else environ
         names = [field.name for field in fields(cls)]
         return cls(**{n: given.get(n) or environ.get(variable(n), "") for n in names})
 
     @classmethod
-    def take(cls, options: dict[str, Any]) -> "Credentials":
+    def take(cls, options: dict[str, Any]) -> Credentials:
         """Remove `credentials`, or the individual fields, from a client's options."""
         ready: Credentials | None = options.pop("credentials", None)
         given = {f.name: options.pop(f.name) for f in fields(cls) if f.name in options}

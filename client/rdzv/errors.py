@@ -25,7 +25,7 @@ from rdzv_proto.errors import ERRORS, ErrorCode, ErrorInfo, info
 from rdzv_proto.messages import Error
 from rdzv_proto.text import visible
 
-_CLASSES: dict[ErrorCode, type["RdzvError"]] = {}
+_CLASSES: dict[ErrorCode, type[RdzvError]] = {}
 
 
 class RdzvError(Exception):
@@ -53,7 +53,7 @@ class RdzvError(Exception):
         """The row of the error table."""
         return ERRORS[self.code]
 
-    def __reduce__(self) -> tuple[type["RdzvError"], tuple[str, str], dict[str, object]]:
+    def __reduce__(self) -> tuple[type[RdzvError], tuple[str, str], dict[str, object]]:
         return type(self), (self.message, self.action), vars(self)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from types import CodeType, FrameType
 
-_DELETED = object()
+_DELETED = sentinel("_DELETED")
 
 
 def in_signal_handler(frames: Iterable[FrameType]) -> bool:

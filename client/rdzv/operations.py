@@ -1,13 +1,12 @@
 """Builds requests from a caller's arguments and converts their replies. Nothing here blocks."""
 
 from collections.abc import Iterable
-from typing import Literal, NamedTuple, TypeVar, get_args
+from typing import Literal, NamedTuple, get_args
 
 from rdzv import arguments, errors, options
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 
-R = TypeVar("R", bound=msg.Message)
 Data = bytes | str
 LeaveKind = Literal["finished", "failed", "drained"]
 
@@ -73,7 +72,7 @@ DETAIL_CHARS = limits.TEXT_CHARS_MAX // 2
 """The server embeds a detail in a longer text, which must fit the protocol's limit."""
 
 
-def expect(reply: msg.AnyReply, kind: type[R]) -> R:
+def expect[R: msg.Message](reply: msg.AnyReply, kind: type[R]) -> R:
     """Return the reply if it has the expected type. Otherwise raise an RdzvError."""
     if isinstance(reply, kind):
         return reply

@@ -36,7 +36,7 @@ def host_name() -> str:
 def user_name() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # Containers often run under an id that has no name.
+    except KeyError, OSError:  # Containers often run under an id that has no name.
         return str(os.getuid())
 
 

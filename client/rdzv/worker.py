@@ -38,7 +38,7 @@ class WorkerEnvironment:
     """The agent's. A worker must outlast every outage that its job does, also as it connects."""
 
     @classmethod
-    def read(cls, environ: Mapping[str, str] | None = None) -> "WorkerEnvironment":
+    def read(cls, environ: Mapping[str, str] | None = None) -> WorkerEnvironment:
         """Raise ValueError for a bad variable, and GenerationEnded if the agent has moved on."""
         environ = os.environ if environ is None else environ
 

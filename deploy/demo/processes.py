@@ -56,7 +56,7 @@ Event = Line | Exited | Signalled
 class Processes:
     """Starts and stops processes. They work in `folder`, which is removed with them."""
 
-    def __init__(self, events: "queue.SimpleQueue[Event]") -> None:
+    def __init__(self, events: queue.SimpleQueue[Event]) -> None:
         self._events = events
         self._token = secrets.token_hex(8)
         self._running: dict[str, subprocess.Popen[str]] = {}

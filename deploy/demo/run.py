@@ -57,9 +57,7 @@ def _leave_at_once(number: int, frame: FrameType | None) -> None:
     os._exit(128 + number)
 
 
-def _scenario(
-    processes: "Processes", screen: "Screen", *, restart: bool
-) -> "NodeLoss | ServerRestart":
+def _scenario(processes: Processes, screen: Screen, *, restart: bool) -> NodeLoss | ServerRestart:
     from deploy.demo.node_loss import NodeLoss
     from deploy.demo.server_restart import RestartCluster, ServerRestart
 

@@ -71,7 +71,7 @@ class Scope(enum.Enum):
     ADMIN = "admin"
     """Manage runs without being a member."""
 
-    def includes(self, other: "Scope") -> bool:
+    def includes(self, other: Scope) -> bool:
         return _SCOPES.index(self) >= _SCOPES.index(other)
 
 
@@ -88,7 +88,7 @@ class Grant:
     def covers(self, run: str) -> bool:
         return self.run in (ALL_RUNS, run)
 
-    def within(self, other: "Grant") -> bool:
+    def within(self, other: Grant) -> bool:
         """Return True if this grant allows no more than the other."""
         return other.scope.includes(self.scope) and other.run in (ALL_RUNS, self.run)
 
@@ -115,7 +115,7 @@ class Token:
     def master(self) -> bool:
         return self.grant == EVERYTHING
 
-    def derive(self, grant: Grant) -> "Token":
+    def derive(self, grant: Grant) -> Token:
         """Derive a token with fewer permissions. Only a master token can do that."""
         if grant == self.grant:
             return self

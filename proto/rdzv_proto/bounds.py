@@ -7,14 +7,12 @@ clamped. Names, keys, values and other numbers would change their meaning, so th
 
 import functools
 import re
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import inspect
 
 from rdzv_proto import limits
-
-T = TypeVar("T")
 
 _UNPRINTABLE = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
 """Control characters, and the surrogates that Python uses for bytes that are not UTF-8."""
@@ -52,7 +50,7 @@ def cut(text: str, chars_max: int) -> str:
     return _UNPRINTABLE.sub(" ", text)
 
 
-def fit(value: T, *, request: bool = False) -> T:
+def fit[T](value: T, *, request: bool = False) -> T:
     """Return a message or record in a form that its reader accepts, or raise BoundsError.
 
     In a `request` only free text is cut, because the server acts on all other strings.
@@ -66,7 +64,7 @@ def fit(value: T, *, request: bool = False) -> T:
     return value
 
 
-def encode_request(request: T) -> tuple[T, bytes]:
+def encode_request[T](request: T) -> tuple[T, bytes]:
     """Fit a request, and return it with its bytes. One that already fits is encoded only once."""
     kind: Any = type(request)
     try:
@@ -87,7 +85,7 @@ def load(data: bytes | msgspec.Raw, kind: Any) -> Any:
     except msgspec.ValidationError as error:
         try:
             return _rebuild(msgspec.msgpack.decode(data), kind, False)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise error from None
 
 

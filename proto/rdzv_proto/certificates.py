@@ -29,7 +29,7 @@ def read(path: Path) -> list[Certificate]:
         raise ValueError("it contains no PEM certificate")
     try:
         return [_parse(base64.b64decode(block)) for block in blocks]
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         raise ValueError("it contains a damaged certificate") from None
 
 
@@ -57,7 +57,7 @@ def last_expiry(path: Path) -> float | None:
     """Return when no authority of a file is valid any more. A bundle may keep expired ones."""
     try:
         return max(one.expires_at for one in read(path))
-    except (OSError, ValueError):  # OpenSSL has accepted the file, and only warnings need this.
+    except OSError, ValueError:  # OpenSSL has accepted the file, and only warnings need this.
         return None
 
 

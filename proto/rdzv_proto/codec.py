@@ -9,7 +9,7 @@ module-level functions use the newest version.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, cast
 
 import msgspec
 
@@ -84,11 +84,7 @@ _HELLOS = (msg.HelloNode.op, msg.HelloWorker.op, msg.HelloAdmin.op)
 _Decoders = dict[str, msgspec.msgpack.Decoder[Any]]
 
 
-K = TypeVar("K")
-V = TypeVar("V")
-
-
-class _OnDemand(dict[K, V]):
+class _OnDemand[K, V](dict[K, V]):
     """Computes each entry at its first use. Most processes need only a few messages."""
 
     def __init__(self, make: Callable[[K], V]) -> None:
@@ -167,9 +163,8 @@ class Codec:
     def decode_tail(self, tail: bytes) -> msg.AnyReply | msg.AnyPush:
         """Decode a stored result of `encode_tail`. Texts that were stored too long are cut."""
         body = self._head + _encode(1) + tail
-        message: msg.AnyReply | msg.AnyPush
         _, message = self._decode(_decode_envelope(body), self._answers, False, stored=True)
-        return message
+        return cast("msg.AnyReply | msg.AnyPush", message)
 
     def frame(self, request_id: int, tail: bytes) -> bytes:
         """Build a whole frame from the result of `encode_tail`."""

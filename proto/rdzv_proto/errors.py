@@ -459,5 +459,5 @@ def info(code: int) -> ErrorInfo:
     """Look up a code from the wire. An unknown code from a newer peer counts as `INTERNAL`."""
     try:
         return ERRORS[ErrorCode(code)]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return ERRORS[ErrorCode.INTERNAL]

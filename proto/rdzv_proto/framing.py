@@ -108,7 +108,7 @@ class FrameBuffer:
             return None
         return data[LENGTH_BYTES:] if _length_at(data)[0] == body_bytes else None
 
-    def split(self, data: bytes) -> Generator[bytes, None, None]:
+    def split(self, data: bytes) -> Generator[bytes]:
         """Add received bytes and yield the complete bodies. Whole frames bypass the buffer.
 
         If the caller starts the generator and closes it early, the remaining bytes are kept.

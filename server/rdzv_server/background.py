@@ -7,15 +7,12 @@ import threading
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 VERIFIER_THREAD = "rdzv-certificate"
 """The name of a thread that checks a stranger's certificates, which may take a minute."""
 
 
-def in_thread(name: str, work: Callable[[], T]) -> Future[T]:
+def in_thread[T](name: str, work: Callable[[], T]) -> Future[T]:
     """Start the work in a daemon thread. The end of the loop would wait for one of an executor.
 
     The result cannot be cancelled, so several callers may wait for it. It is an OSError if the
@@ -30,7 +27,7 @@ def in_thread(name: str, work: Callable[[], T]) -> Future[T]:
     return result
 
 
-def _run(work: Callable[[], T], result: Future[T]) -> None:
+def _run[T](work: Callable[[], T], result: Future[T]) -> None:
     try:
         result.set_result(work())
     except Exception as error:  # noqa: BLE001 (the caller raises it)
@@ -41,7 +38,7 @@ def _run(work: Callable[[], T], result: Future[T]) -> None:
         del work, result
 
 
-class SingleFlight(Generic[T]):
+class SingleFlight[T]:
     """Work that is repeated, but never twice at once. A hang then costs only one thread."""
 
     def __init__(self, name: str) -> None:
@@ -52,7 +49,7 @@ class SingleFlight(Generic[T]):
     def _running(self) -> bool:
         return self._result is not None and not self._result.done()
 
-    def run(self, work: Callable[[], T]) -> "asyncio.Future[T]":
+    def run(self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Start the work in a thread, or wait for the one that is still at it."""
         if self._result is None or not self._running:
             self._result = in_thread(self._name, work)
@@ -61,5 +58,5 @@ class SingleFlight(Generic[T]):
     async def refresh(self, work: Callable[[], T], wait_s: float) -> None:
         """Renew an answer that the caller has. If that is slow or fails, the last one will do."""
         if not self._running:
-            with contextlib.suppress(OSError, asyncio.TimeoutError):
+            with contextlib.suppress(OSError):
                 await asyncio.wait_for(self.run(work), wait_s)

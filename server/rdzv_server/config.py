@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from rdzv_proto import PORT_DEFAULT, limits
 from rdzv_proto.addresses import host_port
@@ -19,10 +19,8 @@ WILDCARDS = frozenset(("0.0.0.0", "::", ""))  # nosec B104 (compared with, not l
 LEADER_LEASE_S_MIN, LEADER_LEASE_S_MAX = 2, 60
 """By default etcd grants no shorter lease. With a longer one, jobs wait too long for a leader."""
 
-T = TypeVar("T")
 
-
-def _option(default: T, text: str, metavar: str | None = None, **bounds: int) -> T:
+def _option[T](default: T, text: str, metavar: str | None = None, **bounds: int) -> T:
     return field(default=default, metadata={"help": text, "metavar": metavar, "bounds": bounds})
 
 

@@ -21,7 +21,7 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from queue import Empty, SimpleQueue
 from typing import Literal
 
@@ -254,7 +254,7 @@ def _line(name: str, level: str, fields: dict[str, object]) -> None:
     try:
         if LEVELS[level] < LEVELS[_level]:
             return
-        now = datetime.now(timezone.utc).isoformat().replace("+00:00", "Z")
+        now = datetime.now(UTC).isoformat().replace("+00:00", "Z")
         fields.update(event=name, level=level, timestamp=now)
         for key, value in fields.items():
             if isinstance(value, str):

@@ -10,7 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct, field
 
@@ -40,10 +40,9 @@ from rdzv_server.startup import Resources, ServerAccess, join_cluster, new_ident
 from rdzv_server.storage.base import Lead, Stored
 from rdzv_server.storage.sqlite.store import SqliteStore
 from rdzv_server.systemd import Notifier
-
-if TYPE_CHECKING:
-    from rdzv_server.http.metrics import Metrics
-    from rdzv_server.storage.etcd.cluster import Cluster
+lazy from rdzv_server.http.metrics import Metrics
+lazy from rdzv_server.http.server import HttpServer
+lazy from rdzv_server.storage.etcd.cluster import Cluster
 
 _BUSY = codec.SUPPORTED.oldest.encode(
     0,
@@ -203,7 +202,7 @@ class Term:
         return self.stopped
 
     @contextlib.asynccontextmanager
-    async def _in_cluster(self, cluster: "Cluster") -> AsyncIterator[None]:
+    async def _in_cluster(self, cluster: Cluster) -> AsyncIterator[None]:
         cluster.etcd_id = self._process.etcd_id
         try:
             yield
@@ -211,7 +210,7 @@ class Term:
             self._process.etcd_id = cluster.etcd_id
             await cluster.close()
 
-    async def _stand_by(self, cluster: "Cluster") -> tuple[Stored, Lead] | None:
+    async def _stand_by(self, cluster: Cluster) -> tuple[Stored, Lead] | None:
         """Wait to become the leader. Return None if a signal comes first."""
         if not self._process.announced:
             await cluster.check()  # later terms wait for etcd instead of failing
@@ -317,7 +316,7 @@ class Term:
                 if silence.none_connected(server.tables):
                     self._step_down(server.tables, lead, suspect)
             pause_s = CHECK_S if own.reached else RETRY_S
-            with contextlib.suppress(asyncio.TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(lead.over.wait(), pause_s)
         await lead.over.wait()
 
@@ -432,9 +431,6 @@ class Term:
             metrics.requests = lambda: server.requests
 
     async def _start_http(self, stack: contextlib.AsyncExitStack) -> None:
-        from rdzv_server.http.metrics import Metrics
-        from rdzv_server.http.server import HttpServer
-
         config, resources = self._config, self._resources
         identity = Identity(f"rdzv {__version__}", self._instance, epoch=0, key=b"")
         empty = Tables(config.settings(resources.state), identity)

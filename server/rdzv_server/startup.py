@@ -9,7 +9,6 @@ import socket
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from rdzv_proto import __version__
 from rdzv_proto.addresses import host_port
@@ -30,9 +29,7 @@ from rdzv_server.storage.sqlite.files import refuse_network
 from rdzv_server.storage.sqlite.repair import repair
 from rdzv_server.storage.sqlite.store import SqliteStore
 from rdzv_server.tls import ServerTls
-
-if TYPE_CHECKING:
-    from rdzv_server.storage.etcd.cluster import Cluster
+lazy from rdzv_server.storage.etcd.cluster import Cluster  # aiohttp is slow to load
 
 HTTP_CONNECTIONS_MAX = 64
 """Probes and scrapes take milliseconds, so this is plenty."""
@@ -294,13 +291,11 @@ def _reserve_descriptors(any_open: socket.socket, count: int) -> None:
         os.close(fcntl.fcntl(any_open, fcntl.F_DUPFD_CLOEXEC, count - 1))
 
 
-def join_cluster(config: Config, credentials: EtcdCredentials, owed: set[str]) -> "Cluster | None":
+def join_cluster(config: Config, credentials: EtcdCredentials, owed: set[str]) -> Cluster | None:
     """Connect to the cluster, if one is configured. See `Election` for `owed`."""
     found = config.etcd_place()
     if found is None:
         return None
-    from rdzv_server.storage.etcd.cluster import Cluster  # aiohttp is slow to load
-
     return Cluster(
         found, credentials,
         address=config.address(), lease_s=config.leader_lease_s, name=config.cluster_id,

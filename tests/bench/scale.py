@@ -55,7 +55,7 @@ FIGURES = {
 }  # fmt: skip
 UNITS = FIGURES | {"cost": "s", "back within a lease": ""}
 
-Script = Generator[msg.AnyRequest, Any, None]
+Script = Generator[msg.AnyRequest, Any]
 """Yields an agent's requests, and receives their replies."""
 
 

@@ -11,7 +11,7 @@ import signal
 import threading
 import time
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv import Client, RdzvError, operations
 from rdzv.blocking import Generation
@@ -20,8 +20,6 @@ from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
 from tests.chaos.board import Board, Place
 from tests.chaos.recorder import Recorder
-
-R = TypeVar("R", bound=msg.Message)
 
 PATIENCE_S = 20.0
 """This timeout is longer than any fault, so that few operations have an unknown outcome."""
@@ -221,7 +219,7 @@ class Workload:
                 ask = operations.kv_cas(fence, key, expected, token, None)
                 return {"expected": expected, "value": token}, ask, msg.KvSwapped
 
-    def _ask(self, message: msg.AnyRequest, kind: type[R]) -> tuple[R, int]:
+    def _ask[R: msg.Message](self, message: msg.AnyRequest, kind: type[R]) -> tuple[R, int]:
         """Return the reply to a request, and the epoch of the server that sent it."""
         engine, gate = self._client._engine, threading.Semaphore(0)
         answer: list[tuple[msg.AnyReply, int]] = []

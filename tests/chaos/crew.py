@@ -64,7 +64,7 @@ class Crew:
     """Processes that ended by themselves."""
     _job: int = 0
     _processes: dict[str, Process] = field(default_factory=dict)
-    _count: "itertools.count[int]" = field(default_factory=lambda: itertools.count(1))
+    _count: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
 
     def start_all(self) -> None:
         for place in range(self.size):

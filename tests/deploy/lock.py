@@ -23,7 +23,7 @@ EXTRAS = ("server",)
 BACKEND = "hatchling"
 """This must match the build backend in pyproject.toml."""
 
-PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14")
+PYTHON = "3.15"
 MACHINES = ("x86_64", "aarch64")
 
 HEADER = """\
@@ -61,7 +61,7 @@ def pins(path: Path) -> Iterator[Pin]:
 def write(target: Path, what: str, *source: str | Path, stdin: str = "") -> None:
     """Resolve the requirements and write them with their hashes."""
     compiled = uv(
-        "pip", "compile", "--quiet", "--universal", "--python-version", PYTHONS[0],
+        "pip", "compile", "--quiet", "--universal", "--python-version", PYTHON,
         "--generate-hashes", "--no-header", "--no-annotate", "-c", CONSTRAINTS, *source,
         stdin=stdin,
     )  # fmt: skip
@@ -81,15 +81,14 @@ def main() -> None:
     extras = [word for extra in EXTRAS for word in ("--extra", extra)]
     write(RUN, "runtime", *extras, "pyproject.toml")
     write(BUILD, "build", "-", stdin=BACKEND)
-    for python in PYTHONS:
-        for machine in MACHINES:
-            with tempfile.TemporaryDirectory() as folder:
-                uv(
-                    "pip", "install", "--quiet", "--target", folder, "--python-version", python,
-                    "--python-platform", f"{machine}-manylinux_2_28", "--only-binary", ":all:",
-                    "--require-hashes", "-r", RUN, "-r", BUILD,
-                )  # fmt: skip
-        print(f"Python {python}: wheels for {' and '.join(MACHINES)}", flush=True)
+    for machine in MACHINES:
+        with tempfile.TemporaryDirectory() as folder:
+            uv(
+                "pip", "install", "--quiet", "--target", folder, "--python-version", PYTHON,
+                "--python-platform", f"{machine}-manylinux_2_28", "--only-binary", ":all:",
+                "--require-hashes", "-r", RUN, "-r", BUILD,
+            )  # fmt: skip
+    print(f"Python {PYTHON}: wheels for {' and '.join(MACHINES)}")
 
 
 if __name__ == "__main__":

@@ -109,7 +109,7 @@ def test_hadolint_passes() -> None:
 
 
 def test_both_stages_use_the_configurable_base() -> None:
-    assert ALL[0] == ("ARG", "BASE_IMAGE=python:3.13-slim-bookworm")
+    assert ALL[0] == ("ARG", "BASE_IMAGE=python:3.15-slim-bookworm")
     bases = [rest.split()[0] for word, rest in ALL if word == "FROM"]
     assert bases == ["${BASE_IMAGE}", "${BASE_IMAGE}"]
 

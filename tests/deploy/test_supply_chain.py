@@ -1,8 +1,7 @@
 """Dependencies are few and pinned, and the image checks their hashes."""
 
-import contextlib
+import platform
 import re
-import sys
 from collections.abc import Iterable, Mapping
 from importlib import metadata
 from pathlib import Path
@@ -18,7 +17,7 @@ from tests.deploy.lock import (
     CONSTRAINTS,
     EXTRAS,
     MACHINES,
-    PYTHONS,
+    PYTHON,
     RUN,
     Pin,
     canonical,
@@ -35,20 +34,17 @@ IMAGE_MAX = 17
 Environment = Mapping[str, str]
 
 
-def target(python: str, machine: str = "x86_64") -> dict[str, str]:
-    """Return the marker environment of another Python on Linux."""
+def target(machine: str = "x86_64") -> dict[str, str]:
+    """Return the marker environment of the image."""
     named = default_environment()
-    named |= {"python_version": python, "python_full_version": f"{python}.0"}
+    named |= {"python_version": PYTHON, "python_full_version": f"{PYTHON}.0"}
     return {**named, "platform_machine": machine, "sys_platform": "linux"}  # type: ignore[dict-item]
 
 
 def needed(name: str, extras: Iterable[str], there: Environment) -> dict[str, set[str]]:
     """Return a package's direct dependencies with their extras."""
     found: dict[str, set[str]] = {}
-    listed: list[str] = []
-    with contextlib.suppress(metadata.PackageNotFoundError):  # it is for another Python than this
-        listed += metadata.requires(name) or []
-    for text in listed:
+    for text in metadata.requires(name) or []:
         wanted = Requirement(text)
         marker = wanted.marker
         if marker is None or any(marker.evaluate({**there, "extra": e}) for e in ("", *extras)):
@@ -88,26 +84,22 @@ def tools() -> set[str]:
 
 
 def test_t24_the_client_needs_three_packages_at_most_and_the_server_three_more() -> None:
-    base = set(needed("rdzv", (), target("3.11")))
-    server = set(needed("rdzv", ("server",), target("3.11")))
+    base = set(needed("rdzv", (), target()))
+    server = set(needed("rdzv", ("server",), target()))
     assert 0 < len(base) <= BASE_MAX
     assert server - base <= {"uvloop", "aiohttp", "prometheus-client"}
 
 
-@pytest.mark.parametrize("python", PYTHONS)
 @pytest.mark.parametrize("machine", MACHINES)
-def test_the_image_installs_what_the_server_needs_and_nothing_else(
-    python: str, machine: str
-) -> None:
-    there = target(python, machine)
+def test_the_image_installs_what_the_server_needs_and_nothing_else(machine: str) -> None:
+    there = target(machine)
     image = closure({"rdzv": EXTRAS}, there) - {"rdzv"}
     assert set(of(pins(RUN), there)) == image
     assert len(image) <= IMAGE_MAX
 
 
-@pytest.mark.parametrize("python", PYTHONS)
-def test_the_image_has_the_versions_that_the_tests_ran_with(python: str) -> None:
-    there = target(python)
+def test_the_image_has_the_versions_that_the_tests_ran_with() -> None:
+    there = target()
     tested = of(pins(CONSTRAINTS), there)
     image = of(pins(RUN), there) | of(pins(BUILD), there)
     assert image == {name: tested.get(name) for name in image}
@@ -129,7 +121,7 @@ def test_the_build_backend_is_the_one_that_is_locked() -> None:
 
 
 def test_all_test_dependencies_are_installed_at_their_pinned_versions() -> None:
-    there = target(".".join(map(str, sys.version_info[:2])))
+    there = target(platform.machine())
     pinned = of(pins(CONSTRAINTS), there)
     wanted = {"rdzv": {"server"}} | dict.fromkeys(tools(), ())
     installed = closure(wanted, there, but="torch") - {"rdzv"}  # TORCH_SPEC chooses torch.

@@ -31,7 +31,7 @@ class Tally:
     def bad(self) -> int:
         return self.lost + self.wrong
 
-    def add(self, other: "Tally") -> None:
+    def add(self, other: Tally) -> None:
         for name in ("tried", "whole", "refused", "lost", "wrong"):
             setattr(self, name, getattr(self, name) + getattr(other, name))
         self.examples += other.examples

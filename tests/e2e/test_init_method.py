@@ -39,7 +39,6 @@ def test_four_processes_meet_and_every_kind_of_group_works(cluster: Cluster) -> 
 
 @pytest.mark.slow
 def test_fully_sharded_training_works(cluster: Cluster) -> None:
-    pytest.importorskip("torch", minversion="2.13", reason="torch 2.6 has no FSDP on CPU")
     server = cluster.server()
     processes = [
         cluster.start("worker", init(server, "min=2"), "fsdp", "destroy") for _ in range(2)

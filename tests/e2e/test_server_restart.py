@@ -30,7 +30,7 @@ ROOM_FOR_ONE: dict[str, Any] = {"max_nodes": 4, "expected_nodes": ["n0", "n1", "
 
 def trio(cluster: Cluster, server: Server, run: str, **options: Any) -> list[Node]:
     """Form a world of three nodes that may shrink to two."""
-    return cluster.world(server, run, 3, **{"min_nodes": 2, "max_nodes": 3} | options)
+    return cluster.world(server, run, 3, **{"min_nodes": 2, "max_nodes": 3, **options})
 
 
 def wait_for_reconnects(server: Server, run: str, count: int, timeout_s: float) -> None:

@@ -284,7 +284,7 @@ class Player:
 
 
 @pytest.fixture(scope="module")
-def torch_servers() -> Iterator["subprocess.Popen[str]"]:
+def torch_servers() -> Iterator[subprocess.Popen[str]]:
     """A process that starts one of torch's own servers for each line it is given."""
     process = subprocess.Popen(
         [sys.executable, "-c", TORCH_SERVERS],
@@ -298,7 +298,7 @@ def torch_servers() -> Iterator["subprocess.Popen[str]"]:
 
 
 @pytest.fixture
-def theirs(torch_servers: "subprocess.Popen[str]") -> Iterator[Player]:
+def theirs(torch_servers: subprocess.Popen[str]) -> Iterator[Player]:
     assert torch_servers.stdin is not None
     assert torch_servers.stdout is not None
     torch_servers.stdin.write("\n")

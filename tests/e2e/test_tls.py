@@ -21,7 +21,7 @@ from tests.kit.peer import Peer
 from tests.kit.processes import succeed
 from tests.kit.server import Server, refusal
 
-PAST = datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
+PAST = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 EXPIRED: dict[str, Any] = {"not_before": PAST, "not_after": PAST + datetime.timedelta(days=30)}
 SERVER_NAMES = ("rdzv.example", "127.0.0.1")
 

@@ -1,6 +1,5 @@
 """Unmodified jobs use the server as their store, with `worker_store=server` or `--tcpstore`."""
 
-from importlib import metadata
 from typing import Any
 
 import pytest
@@ -15,16 +14,7 @@ from tests.ports import free_port
 pytestmark = pytest.mark.torch
 
 
-def torch_version() -> str:
-    try:
-        return metadata.version("torch")
-    except metadata.PackageNotFoundError:
-        return ""
-
-
-PARTS = ["gloo", "collectives", "groups", "mesh", "ddp"]
-if not torch_version().startswith("2.6."):  # In torch 2.6, FSDP needs a GPU.
-    PARTS.append("fsdp")
+PARTS = ["gloo", "collectives", "groups", "mesh", "ddp", "fsdp"]
 
 SERVED: dict[str, Any] = {"conf": {"worker_store": "server"}}
 PLAIN: dict[str, Any] = {"conf": {"is_host": "false"}, "backend": "c10d"}
@@ -96,7 +86,6 @@ def test_a_restart_never_reads_the_keys_of_the_previous_attempt(cluster: Cluster
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(torch_version().startswith("2.6."), reason="measured with torch 2.13 and 2.14")
 def test_a_restart_with_c10d_does_read_stale_keys(cluster: Cluster) -> None:
     """This is why each generation gets its own store. If this fails, torch has fixed it."""
     endpoint, step = f"127.0.0.1:{free_port()}", f"restart={cluster.folder}"

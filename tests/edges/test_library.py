@@ -87,7 +87,6 @@ threading.Thread(target=asyncio.run, args=(late(),)).start()
 """
 
 
-@pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="it may start no thread by then")
 def test_with_blocks_that_outlast_the_main_thread_end_quietly(cluster: Cluster) -> None:
     done = execute(sys.executable, "-c", BLOCKS_AT_THE_END, cluster.server().endpoint)
     assert (done.stdout, done.stderr) == ("closed\n", "")

@@ -5,7 +5,6 @@ import re
 import signal
 
 import pytest
-from torch.distributed.launcher.api import LaunchConfig
 
 from tests.elastic.job import RUN, Job, command, last_step, signal_host
 from tests.kit.cluster import Cluster
@@ -521,7 +520,6 @@ def test_a_worker_with_a_whole_state_saves_it_before_its_node_restarts(
 
 
 @slow
-@pytest.mark.skipif(not hasattr(LaunchConfig, "shutdown_timeout"), reason="torchrun lacks the flag")
 def test_a_save_after_the_failure_of_another_worker_has_the_whole_shutdown_timeout(
     cluster: Cluster,
 ) -> None:

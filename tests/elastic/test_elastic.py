@@ -204,8 +204,6 @@ def test_an_ordinary_script_makes_the_job_restart_as_ever(cluster: Cluster) -> N
 
 @slow
 def test_a_reconfigured_group_loses_rank_0_and_gains_a_rank(cluster: Cluster) -> None:
-    if not hasattr(pytest.importorskip("torch.distributed"), "_reconfigure"):
-        pytest.skip("needs torch 2.14: make torch-matrix")
     job = Job(cluster, "1:2")
     first, survivor = job.add("reconfigured"), job.add("reconfigured")
     job.trains([first, survivor])
@@ -218,11 +216,10 @@ def test_a_reconfigured_group_loses_rank_0_and_gains_a_rank(cluster: Cluster) ->
 
 
 @slow
-@pytest.mark.parametrize("old_torch", [False, True])
-def test_an_old_torch_frees_each_group_one_world_later(cluster: Cluster, old_torch: bool) -> None:
-    worker = cluster.start("tests.elastic.trainer:three_worlds", old_torch=old_torch)
+def test_each_group_is_freed_after_its_world(cluster: Cluster) -> None:
+    worker = cluster.start("tests.elastic.trainer:three_worlds")
     until(lambda: len(worker.events("kept")) == 3, TIMEOUT_S, lambda: worker.describe("is done"))
-    assert [row["count"] for row in worker.events("kept")] == [int(old_torch)] * 3
+    assert [row["count"] for row in worker.events("kept")] == [0] * 3
 
 
 @slow

@@ -205,11 +205,10 @@ def _seed() -> int:
     return os.getpid() if Path(os.environ[EVENTS]).with_name("begun").exists() else 0
 
 
-def three_worlds(old_torch: bool) -> None:
+def three_worlds() -> None:
     """Report how many groups are kept after each world."""
     from rdzv.torch.inprocess.worker import groups as module
 
-    module.FREEING_CAN_DEADLOCK = old_torch
     link: Any = SimpleNamespace(closed=True)
     groups = module.Groups(link, "gloo", torch.device("cpu"), timedelta(minutes=1))
     for _ in range(3):

@@ -4,9 +4,7 @@ import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 INPUT_MS_MAX = 5.0
 """No input may block the event loop for longer than this (T9)."""
@@ -22,7 +20,7 @@ class Watch:
     def begin(self) -> None:
         self.largest_ms = 0.0
 
-    def call(self, function: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, function: Callable[..., T], *arguments: Any) -> T:
         began = time.thread_time_ns()
         try:
             return function(*arguments)

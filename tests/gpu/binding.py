@@ -51,7 +51,7 @@ class Nccl:
         self._call("ncclGetVersion", ctypes.byref(number))
         self.version = number.value
 
-    def init(self, nranks: int, ids: list[bytes], rank: int) -> "Comm":
+    def init(self, nranks: int, ids: list[bytes], rank: int) -> Comm:
         """Create a communicator from one or more ids, and block until it is ready."""
         handle = ctypes.c_void_p()
         if len(ids) == 1:
@@ -63,7 +63,7 @@ class Nccl:
             )
         return Comm(self, handle, nranks, rank)
 
-    def begin(self, nranks: int, raw: bytes, rank: int) -> "Comm":
+    def begin(self, nranks: int, raw: bytes, rank: int) -> Comm:
         """Start to create a communicator. It can be aborted until `Comm.wait` returns."""
         handle = ctypes.c_void_p()
         config = Config(ctypes.sizeof(Config), CONFIG_MAGIC, CONFIG_VERSION, 0, -(2**31))

@@ -5,7 +5,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv import Client
 from rdzv.engine.engine import INTERNAL
@@ -18,8 +18,6 @@ from tests.kit.nodes import Node, joined
 from tests.kit.processes import ForkServer, Process, kill_marked
 from tests.kit.proxy import Proxy
 from tests.kit.server import Server
-
-P = TypeVar("P", bound=Process)
 
 LINES_SHOWN = 120
 """A failed test shows this much of each log, which is enough for a few tracebacks."""
@@ -78,7 +76,7 @@ class Cluster(contextlib.ExitStack):
     def durable_server(self, *flags: str, **options: Any) -> Server:
         return self.server("--data-dir", str(self.folder / "state"), *flags, **options)
 
-    def _own(self, process: P) -> P:
+    def _own[P: Process](self, process: P) -> P:
         self.processes.append(process)
         self.callback(process.kill)
         return process

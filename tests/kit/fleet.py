@@ -75,7 +75,7 @@ class Fleet(Lab):
         self.advance(last_s - usual_s)
         self.rejoin(nodes[0])
 
-    def night(self) -> "Fleet":
+    def night(self) -> Fleet:
         self.up(self.job("llama-8b", 201, 64), 40)
         self.up(self.job("mix-2", 301, 32), 30)
         for node in self.up(self.job("tokenize", 90, 2), 9):
@@ -147,7 +147,7 @@ class Fleet(Lab):
         )
         self.handle(events.AuthFailed(hello, "10.0.0.17", "no token"))
 
-    def crowd(self) -> "Fleet":
+    def crowd(self) -> Fleet:
         """Add 200 runs, and one of 2,000 nodes that waits for a slow one."""
         for number in range(200):
             self.job(f"sweep-{number:03}", 5_000 + number, 1)

@@ -33,7 +33,7 @@ def note(*secrets: bytes) -> None:
 
 
 @contextlib.contextmanager
-def noting() -> Iterator[Callable[[], "Search"]]:
+def noting() -> Iterator[Callable[[], Search]]:
     """Collect notes during the block. Yield a function that builds a search for them."""
     with tempfile.NamedTemporaryFile(prefix="rdzv-noted-") as file:
         os.environ[VARIABLE] = file.name

@@ -1,7 +1,6 @@
 """Network namespaces, which give each test its own ports and can simulate several hosts."""
 
 import contextlib
-import ctypes
 import fcntl
 import os
 import socket
@@ -11,17 +10,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 _CURRENT = "/proc/thread-self/ns/net"
-_CLONE_NEWNET = 0x40000000
 _SIOCSIFFLAGS, _SIOCSIFADDR, _IFF_UP = 0x8914, 0x8916, 1
-_libc = ctypes.CDLL(None, use_errno=True)  # os.unshare and os.setns need Python 3.12.
 
 
 def enter(path: str) -> None:
     """Move this thread into the network namespace at a path, unless it is already there."""
     if not os.path.samefile(path, _CURRENT):
         with open(path) as file:
-            if _libc.setns(file.fileno(), _CLONE_NEWNET) != 0:
-                raise OSError(ctypes.get_errno(), f"cannot enter {path}")
+            os.setns(file, os.CLONE_NEWNET)
 
 
 @contextlib.contextmanager
@@ -34,8 +30,10 @@ def private_network() -> Iterator[None]:
     with open(_CURRENT) as original:
         outside = f"/proc/self/fd/{original.fileno()}"
         try:
-            if _libc.unshare(_CLONE_NEWNET) == 0 and not _set_up_loopback():
-                enter(outside)
+            with contextlib.suppress(OSError):
+                os.unshare(os.CLONE_NEWNET)
+                if not _set_up_loopback():
+                    enter(outside)
             yield
         finally:
             enter(outside)

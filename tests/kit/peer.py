@@ -11,13 +11,12 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, Self
 
 from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.framing import PREAMBLE, FrameBuffer
 
-M = TypeVar("M", bound=msg.Message)
 Frame = tuple[int, msg.AnyReply | msg.AnyPush]
 
 TIMEOUT_S = 20.0
@@ -55,8 +54,9 @@ def agent_join(world: int, number: int) -> msg.Join:
 
 def hello(run: str, node: str, /, *, lease_s: float = 30, **fields: Any) -> msg.HelloNode:
     """Build the hello of a new process. `fields` can override any field."""
-    usual = {"run": run, "node_id": node, "name": node, "incarnation": os.urandom(16)}
-    return msg.HelloNode(**usual | {"lease_ms": round(lease_s * 1000)} | fields)
+    usual: dict[str, Any] = {"run": run, "node_id": node, "name": node}
+    usual |= {"incarnation": os.urandom(16), "lease_ms": round(lease_s * 1000)}
+    return msg.HelloNode(**usual | fields)
 
 
 def reset_on_close(sock: socket.socket) -> None:
@@ -151,7 +151,7 @@ class Peer(PeerProtocol):
     def ask(self, request: msg.Request, timeout_s: float = TIMEOUT_S) -> msg.Reply:
         return self.answer(self.post(request), timeout_s)
 
-    def expect(self, request: msg.Request, kind: type[M]) -> M:
+    def expect[M: msg.Message](self, request: msg.Request, kind: type[M]) -> M:
         """Send a request and check the type of its reply."""
         reply = self.ask(request)
         assert isinstance(reply, kind), reply
@@ -170,13 +170,13 @@ class Peer(PeerProtocol):
         self.send(PREAMBLE)
         return self.ask(hello(run, node, **fields))
 
-    def node(self, run: str, node: str, /, **fields: Any) -> "Peer":
+    def node(self, run: str, node: str, /, **fields: Any) -> Peer:
         """Open a session as a node."""
         self.send(PREAMBLE)
         self.expect(hello(run, node, **fields), msg.Welcome)
         return self
 
-    def admin(self) -> "Peer":
+    def admin(self) -> Peer:
         """Open a session as an admin tool."""
         self.send(PREAMBLE)
         self.expect(msg.HelloAdmin(), msg.Welcome)
@@ -189,7 +189,7 @@ class Peer(PeerProtocol):
     def close(self) -> None:
         self.sock.close()
 
-    def __enter__(self) -> "Peer":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -274,7 +274,7 @@ def world(
     with many(lambda: Peer(server), size) as peers:
         # The lease is long because peers send no heartbeats.
         ids = [p.node(run, f"n{i}", lease_s=600).post(join(size)) for i, p in enumerate(peers)]
-        replies = list(map(Peer.answer, peers, ids))
+        replies = list(map(Peer.answer, peers, ids, strict=False))
         joined = [reply for reply in replies if isinstance(reply, msg.Joined)]
         assert [reply.group_rank for reply in joined] == list(range(size)), replies
         yield peers, joined

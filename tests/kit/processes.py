@@ -94,7 +94,7 @@ class Process:
         name: str,
         command: Sequence[str],
         environment: Mapping[str, str] | None = None,
-        fork_server: "ForkServer | None" = None,
+        fork_server: ForkServer | None = None,
     ) -> None:
         self.name = name
         self.log_path = folder / f"{name}-{os.urandom(3).hex()}.log"

@@ -2,16 +2,16 @@
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
-T = TypeVar("T")
 POLL_S = 0.02
 
 TIMEOUT_S = 60.0
 """The limit for a wait whose length is not under test. A busy machine must never reach it."""
 
 
-def until(condition: Callable[[], T | None], timeout_s: float, what: str | Callable[[], str]) -> T:
+def until[T](
+    condition: Callable[[], T | None], timeout_s: float, what: str | Callable[[], str]
+) -> T:
     """Poll a condition until it returns a true value, and return that value.
 
     `what` describes the condition if the wait fails. A function can show the state at that time.

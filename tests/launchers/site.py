@@ -54,7 +54,7 @@ class Site:
         self._enter: list[str] = []
 
     @contextlib.contextmanager
-    def started(self, *scripts: str) -> Iterator["Site"]:
+    def started(self, *scripts: str) -> Iterator[Site]:
         """Create the hosts and run these scripts. The site lives until its stdin closes."""
         assert os.geteuid() == 0, "these tests need root"
         text = "".join((HERE / name).read_text() for name in ("hosts.sh", *scripts))

@@ -48,7 +48,7 @@ class Agent:
 
     def __init__(
         self,
-        world: "World",
+        world: World,
         name: str,
         run: str,
         policy: msg.Policy,

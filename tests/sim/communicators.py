@@ -50,7 +50,7 @@ class Communicators:
 
     GROUP = "world"
 
-    def __init__(self, agent: "Member", mine: msg.Joined) -> None:
+    def __init__(self, agent: Member, mine: msg.Joined) -> None:
         world = agent.world
         self._agent, self._mine, self._rules = agent, mine, world.id_rules
         self._rng, self._clock, self._server = agent.rng, world.clock, world.server

@@ -18,7 +18,7 @@ LATE = 0.1
 """The share of processes whose first connection breaks around the time of the welcome."""
 
 
-def kill(world: "World", agent: Agent) -> None:
+def kill(world: World, agent: Agent) -> None:
     agent.kill()
     if world.rng.random() < 0.7:
         world.clock.after(
@@ -26,52 +26,52 @@ def kill(world: "World", agent: Agent) -> None:
         )
 
 
-def vanish(world: "World", agent: Agent) -> None:
+def vanish(world: World, agent: Agent) -> None:
     agent.vanish()
 
 
-def replace(world: "World", agent: Agent) -> None:
+def replace(world: World, agent: Agent) -> None:
     """Start a process with the same node id. The old one may still be alive."""
     if world.rng.random() < 0.5:
         agent.kill()
     world.start(agent.run, agent.name, agent.policy, node_id=agent.node_id)
 
 
-def freeze(world: "World", agent: Agent) -> None:
+def freeze(world: World, agent: Agent) -> None:
     _freeze(world, agent.client)
 
 
-def _freeze(world: "World", client: Client) -> None:
+def _freeze(world: World, client: Client) -> None:
     client.freeze(world.rng.uniform(0.2, 3 * LEASE_S))
 
 
-def zombie(world: "World", agent: Agent) -> None:
+def zombie(world: World, agent: Agent) -> None:
     """Replace a node while it is frozen, and let it continue later."""
     agent.client.freeze(LEASE_S + world.rng.uniform(0.5, 3))
     at = LEASE_S + world.rng.uniform(-1, 1)
     world.clock.after(at, world.starter(agent.run, agent.name, agent.policy, agent.node_id))
 
 
-def reset(world: "World", agent: Agent) -> None:
+def reset(world: World, agent: Agent) -> None:
     _reset(world, agent.client)
 
 
-def _reset(world: "World", client: Client) -> None:
+def _reset(world: World, client: Client) -> None:
     if client.link is not None:
         client.link.reset()
 
 
-def all_reset(world: "World", agent: Agent) -> None:
+def all_reset(world: World, agent: Agent) -> None:
     for other in world.of_run(agent.run):
         _reset(world, other.client)
 
 
-def hole(world: "World", agent: Agent) -> None:
+def hole(world: World, agent: Agent) -> None:
     """Hold back traffic in one or both directions for a while."""
     _hole(world, agent.client)
 
 
-def _hole(world: "World", client: Client) -> None:
+def _hole(world: World, client: Client) -> None:
     link = client.link
     if link is not None:
         after = world.rng.uniform(0.1, 2 * LEASE_S)
@@ -81,7 +81,7 @@ def _hole(world: "World", client: Client) -> None:
             world.clock.after(after, pipe.heal)
 
 
-def swizzle(world: "World", agent: Agent) -> None:
+def swizzle(world: World, agent: Agent) -> None:
     """Block the links of a run one by one, and open them again in another order."""
     rng = world.rng
     clients = [other.client for other in world.of_run(agent.run) if other.client.link is not None]
@@ -102,7 +102,7 @@ def swizzle(world: "World", agent: Agent) -> None:
             world.clock.after(at, pipe.heal)
 
 
-def slow(world: "World", agent: Agent) -> None:
+def slow(world: World, agent: Agent) -> None:
     link = agent.client.link
     if link is not None:
         seconds, most = world.rng.uniform(1, 8), world.rng.uniform(0.05, 1.0)
@@ -117,12 +117,12 @@ def late_times(rng: random.Random) -> tuple[float, float]:
     return rng.uniform(0.001, 0.6), rng.uniform(0.7, LEASE_S)
 
 
-def late(world: "World", agent: Agent) -> None:
+def late(world: World, agent: Agent) -> None:
     """Break a connection. Its bytes reach the server after those of the next connection."""
     _late(world, agent.client)
 
 
-def _late(world: "World", client: Client) -> None:
+def _late(world: World, client: Client) -> None:
     rng = world.rng
     times = late_times(rng)
     if client.link is not None and rng.random() < 0.5:
@@ -132,11 +132,11 @@ def _late(world: "World", client: Client) -> None:
         _reset(world, client)
 
 
-def stall(world: "World", agent: Agent) -> None:
+def stall(world: World, agent: Agent) -> None:
     world.server.stall(world.rng.uniform(0.3, 2 * LEASE_S))
 
 
-def edge(world: "World", agent: Agent) -> None:
+def edge(world: World, agent: Agent) -> None:
     """Let a heartbeat arrive at the last moment, while the server stalls (S33)."""
     after = LEASE_S - world.rng.uniform(0, 1.0)
     agent.client.freeze(after)
@@ -144,7 +144,7 @@ def edge(world: "World", agent: Agent) -> None:
     world.clock.after(begins, lambda: world.server.stall(world.rng.uniform(0.25, 1.0)))
 
 
-def away(world: "World", agent: Agent) -> None:
+def away(world: World, agent: Agent) -> None:
     """Break a connection silently and refuse new ones for a while.
 
     Then stall the server for about as long as the node waits for the reply to its hello (S33).
@@ -158,11 +158,11 @@ def away(world: "World", agent: Agent) -> None:
         world.clock.after(seconds, lambda: world.server.stall(stalled_s))
 
 
-def fail(world: "World", agent: Agent) -> None:
+def fail(world: World, agent: Agent) -> None:
     agent.worker_fails()
 
 
-def finish(world: "World", agent: Agent) -> None:
+def finish(world: World, agent: Agent) -> None:
     """Finish one node's work. Usually the others follow soon."""
     agent.worker_finishes()
     if world.rng.random() < 0.8:
@@ -171,22 +171,22 @@ def finish(world: "World", agent: Agent) -> None:
                 world.clock.after(world.rng.uniform(0, 2), other.worker_finishes)
 
 
-def drain(world: "World", agent: Agent) -> None:
+def drain(world: World, agent: Agent) -> None:
     agent.terminate()
 
 
-def newcomer(world: "World", agent: Agent) -> None:
+def newcomer(world: World, agent: Agent) -> None:
     """Start a node in any run. This reopens a run that has ended."""
     run = world.rng.choice(list(world.policies))
     world.start(run, f"{run}-new{world.processes}", world.policies[run])
 
 
-def close(world: "World", agent: Agent) -> None:
+def close(world: World, agent: Agent) -> None:
     """Run the operator's tool. It seldom closes the run, because a closed run tests little."""
     run_tool(world, agent.run, close=world.rng.random() < 0.3)
 
 
-def operator_drains(world: "World", agent: Agent) -> None:
+def operator_drains(world: World, agent: Agent) -> None:
     """Drain a node by name or id. Usually it is undrained later, sometimes at once."""
     rng = world.rng
     nodes = [rng.choice((agent.name, agent.node_id))]
@@ -197,31 +197,31 @@ def operator_drains(world: "World", agent: Agent) -> None:
         world.clock.after(rng.uniform(0, rng.choice((0.5, 4))), undrain)
 
 
-def operator_reopens(world: "World", agent: Agent) -> None:
+def operator_reopens(world: World, agent: Agent) -> None:
     """Close a run by mistake, and undo that before all its nodes have noticed."""
     run_tool(world, agent.run, close=True)
     reopen = partial(ask_as_tool, world, msg.ReopenRun(run=agent.run))
     world.clock.after(world.rng.uniform(0, 0.3), reopen)
 
 
-def intrude(world: "World", agent: Agent) -> None:
+def intrude(world: World, agent: Agent) -> None:
     if world.master is None:
         Thief(world, agent, world.rng)
     else:
         use_foreign_token(world, agent.run)
 
 
-def worker_away(world: "World", agent: Agent) -> None:
+def worker_away(world: World, agent: Agent) -> None:
     if agent.worker is not None and agent.worker.alive:
         world.rng.choice((_freeze, _reset, _hole, _late))(world, agent.worker.client)
 
 
-def worker_dies(world: "World", agent: Agent) -> None:
+def worker_dies(world: World, agent: Agent) -> None:
     if agent.worker is not None:
         agent.worker.fails()
 
 
-def crash(world: "World", agent: Agent) -> None:
+def crash(world: World, agent: Agent) -> None:
     """Crash the server. Some clients lose their first connection to the new one."""
     if world.server.up:
         world.server.crash()
@@ -231,13 +231,13 @@ def crash(world: "World", agent: Agent) -> None:
         world.clock.after(world.rng.uniform(0.1, 5), world.server.restart)
 
 
-def wall_jump(world: "World", agent: Agent) -> None:
+def wall_jump(world: World, agent: Agent) -> None:
     """Move the wall clock by up to ten years, as a start on another machine may do (S31)."""
     most = world.rng.choice((5_000, 3_600_000, 315_360_000_000))
     world.server.wall_ahead_ms = world.rng.randint(-most, most)
 
 
-def disk_full(world: "World", agent: Agent) -> None:
+def disk_full(world: World, agent: Agent) -> None:
     disk = world.server.disk
     if disk is not None:
         seconds = world.rng.uniform(0.2, 6)
@@ -245,18 +245,18 @@ def disk_full(world: "World", agent: Agent) -> None:
         _impair_all(world, seconds)
 
 
-def log_fails(world: "World", seconds: float) -> None:
+def log_fails(world: World, seconds: float) -> None:
     world.server.log_fails_until = world.clock.now + seconds
 
 
-def storage_hangs(world: "World", seconds: float) -> None:
+def storage_hangs(world: World, seconds: float) -> None:
     """A commit to the disk or to etcd does not return."""
     if world.server.disk is not None:
         world.server.disk.hangs_until = world.clock.now + seconds
         _impair_all(world, seconds)
 
 
-def etcd_times_out(world: "World", seconds: float) -> None:
+def etcd_times_out(world: World, seconds: float) -> None:
     """A commit hangs, and then it counts as failed although it was made."""
     if world.server.disk is not None:
         world.server.disk.hangs_until = world.clock.now + seconds / 2
@@ -264,7 +264,7 @@ def etcd_times_out(world: "World", seconds: float) -> None:
         _impair_all(world, seconds)
 
 
-def _impair_all(world: "World", seconds: float) -> None:
+def _impair_all(world: World, seconds: float) -> None:
     for agent in world.agents:
         agent.client.impaired(seconds + 1.0)
 

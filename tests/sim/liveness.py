@@ -36,7 +36,7 @@ LOOK_S = 0.25
 """How often the server is asked whether it keeps places free. That lasts seconds."""
 
 
-def check_progress(world: "World") -> None:
+def check_progress(world: World) -> None:
     """Check each quorum at the bound. Only one that the server has made wait for the participants
     of a lost state (L1) has until that wait is over.
     """
@@ -61,7 +61,7 @@ class HealedQuorum:
     `took_s` stays None if earlier faults had ended the run or left it too small.
     """
 
-    def __init__(self, world: "World", run: str) -> None:
+    def __init__(self, world: World, run: str) -> None:
         self._world, self._run = world, run
         self._healed_at = world.clock.now
         self._policy = policy = world.policies[run]

@@ -42,7 +42,7 @@ REPLY_S = 0.5
 class Rules:
     """Checks each message against the earlier ones of its history."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
         self.generations = 0
         self._holders: dict[tuple[str, Fence], dict[int, str]] = {}

@@ -21,7 +21,7 @@ THIEF_REFUSALS = frozenset((
 """The allowed replies to a resume with a wrong secret. They reveal nothing about the right one."""
 
 
-def run_tool(world: "World", run: str, *, close: bool) -> None:
+def run_tool(world: World, run: str, *, close: bool) -> None:
     """Act as the `rdzv` command, which reads the status or closes a run."""
     asks: list[msg.AnyRequest] = [msg.CloseRun(run=run)]
     if not close:
@@ -29,7 +29,7 @@ def run_tool(world: "World", run: str, *, close: bool) -> None:
     ask_as_tool(world, *asks)
 
 
-def ask_as_tool(world: "World", *asks: msg.AnyRequest) -> None:
+def ask_as_tool(world: World, *asks: msg.AnyRequest) -> None:
     client = Client(
         msg.HelloAdmin(client="sim"),
         world.clock,
@@ -51,7 +51,7 @@ def ask_as_tool(world: "World", *asks: msg.AnyRequest) -> None:
     client.start()
 
 
-def use_foreign_token(world: "World", run: str) -> None:
+def use_foreign_token(world: World, run: str) -> None:
     """Try to enter a run with a valid token for another run (T3)."""
 
     def on_event(event: Event) -> None:
@@ -66,7 +66,7 @@ def use_foreign_token(world: "World", run: str) -> None:
 class Thief:
     """Knows everything about a node's session but its secret (T5)."""
 
-    def __init__(self, world: "World", victim: Agent, rng: random.Random) -> None:
+    def __init__(self, world: World, victim: Agent, rng: random.Random) -> None:
         welcome = victim.client.session.welcome
         if welcome is None or not world.server.up:
             return

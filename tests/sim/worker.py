@@ -40,7 +40,7 @@ class Worker:
     """One training process. Its global rank is the group rank of its node."""
 
     def __init__(
-        self, agent: "Agent", mine: msg.Joined, token: Token | None, spoken: SupportedVersions
+        self, agent: Agent, mine: msg.Joined, token: Token | None, spoken: SupportedVersions
     ) -> None:
         self.agent, self.mine = agent, mine
         self.world, self.run, self.met = agent.world, agent.run, dict[msg.Fence, float]()

@@ -122,9 +122,9 @@ class BarrierRules:
 class Member(Protocol):
     """An agent or a worker."""
 
-    world: "World"
+    world: World
     run: str
-    client: "Client"
+    client: Client
     met: dict[msg.Fence, float]
     rng: random.Random
 

@@ -277,7 +277,7 @@ class World:
             at = rng.uniform(0, CHAOS_S - AFTERMATH_S - seconds)
             self.clock.at(at, functools.partial(self._outside_fault, kind, seconds))
 
-    def _outside_fault(self, kind: Callable[["World", float], None], seconds: float) -> None:
+    def _outside_fault(self, kind: Callable[[World, float], None], seconds: float) -> None:
         self.trace(f"fault {kind.__name__} server")
         self.faults += 1
         kind(self, seconds)

@@ -325,7 +325,7 @@ def _guard_stdout() -> None:
     """Make a redirected stdout private, since the shell usually creates world-readable files."""
     try:
         file = sys.stdout.fileno()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # the output is captured in memory
     if os.isatty(file):
         say("rdzv: a token is a secret: `rdzv token new > FILE` keeps it off the screen", err=True)

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -27,8 +27,6 @@ EXIT_TIMEOUT = 124
 
 PLAIN_MARKS = str.maketrans("✓✗·–…", "+x--.")
 """These stand in where the locale lacks a character."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -52,7 +50,7 @@ class Target:
             credentials=self.credentials,
         )
 
-    def each_shard(
+    def each_shard[T](
         self, ask: Callable[[Admin], T], scope: Scope = Scope.READ
     ) -> list[T | RdzvError]:
         """Return the answer or the error of each shard. Without shards, an error is raised."""
@@ -69,7 +67,7 @@ class Target:
                 answers.append(error)
         return answers
 
-    def visit(self, run: str, who: str = "") -> "rdzv.Client":
+    def visit(self, run: str, who: str = "") -> rdzv.Client:
         """Connect to a run without joining it."""
         client = rdzv.Client(  # The package loads it only now, and most commands do without it.
             self.server,

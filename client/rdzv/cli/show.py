@@ -67,7 +67,8 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     rows = [[visible(cell) for cell in row] for row in (head, *rows) if row]
     widths = [max(map(len, cells)) for cells in zip_longest(*(r[:-1] for r in rows), fillvalue="")]
     return "\n".join(
-        "  ".join([*map(str.ljust, row[:-1], widths), row[-1]]).rstrip() for row in rows
+        "  ".join([*map(str.ljust, row[:-1], widths, strict=False), row[-1]]).rstrip()
+        for row in rows
     )
 
 

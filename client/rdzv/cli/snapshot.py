@@ -42,7 +42,7 @@ class StatusSnapshot(msgspec.Struct):
     round_trip_s: float
     protocol: int
     runs: list[RunSnapshot]
-    shards: "list[StatusSnapshot | RdzvError]" = msgspec.field(default_factory=list)
+    shards: list[StatusSnapshot | RdzvError] = msgspec.field(default_factory=list)
     """The parts, if this is the sum of several shards."""
 
 

@@ -3,16 +3,14 @@
 import contextlib
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import asyncio  # Loading it would add a sixth to the time of `rdzv status`.
 
 from rdzv.engine.engine import Call, Engine
 from rdzv.engine.latch import acquire
 from rdzv.errors import RequestTimeout
-from rdzv.operations import CONNECT_S, OPERATION_S, R, expect
+from rdzv.operations import CONNECT_S, OPERATION_S, expect
 from rdzv_proto import messages as msg
-
-if TYPE_CHECKING:
-    import asyncio
 
 
 class BlockedCall:
@@ -43,7 +41,7 @@ class Calls:
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
 
-    def ask(
+    def ask[R: msg.Message](
         self,
         message: msg.AnyRequest,
         kind: type[R],
@@ -66,7 +64,7 @@ class Calls:
         return expect(waiter.reply, kind)
 
 
-def call_soon(loop: "asyncio.AbstractEventLoop", call: Callable[..., object], *args: Any) -> None:
+def call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *args: Any) -> None:
     """Schedule a call from another thread. If the loop is closed, nothing is waiting for it."""
     with contextlib.suppress(RuntimeError):
         loop.call_soon_threadsafe(call, *args)
@@ -78,7 +76,7 @@ class AsyncCalls:
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
 
-    async def ask(
+    async def ask[R: msg.Message](
         self,
         message: msg.AnyRequest,
         kind: type[R],
@@ -86,8 +84,6 @@ class AsyncCalls:
         slack_s: float = 0.0,
     ) -> R:
         """Like `Calls.ask`. It is safe to cancel."""
-        import asyncio  # At the top it would add a sixth to the time of `rdzv status`.
-
         loop = asyncio.get_running_loop()
         future: asyncio.Future[msg.AnyReply] = loop.create_future()
 

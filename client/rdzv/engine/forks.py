@@ -15,8 +15,8 @@ class Owned(Protocol):
         """Called in the child after a fork."""
 
 
-_owned: "weakref.WeakSet[Owned]" = weakref.WeakSet()
-_sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
+_owned: weakref.WeakSet[Owned] = weakref.WeakSet()
+_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def register(one: Owned) -> None:

@@ -23,7 +23,7 @@ LOOK_S = 0.1
 EXIT_S = 20.0
 """An exit waits this long for such threads. Schedulers kill a process 30 s after SIGTERM."""
 
-_unfinished: set["Handshake"] = set()
+_unfinished: set[Handshake] = set()
 
 
 @atexit.register

@@ -9,9 +9,6 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 SIGNAL_LOOK_S = 0.25
 """The main thread wakes this often, so that Python can run signal handlers. A signal interrupts a
@@ -31,7 +28,7 @@ def acquire(lock: threading.Lock, timeout_s: float | None) -> bool:
     return True
 
 
-class Latch(Generic[T]):
+class Latch[T]:
     """Holds the first value that it is given."""
 
     def __init__(self) -> None:

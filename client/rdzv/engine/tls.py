@@ -148,7 +148,7 @@ class ClientTls:
         """A renewal may come early. The server would refuse it, and the last one still works."""
         try:
             chain = certificates.read(Path(cert))
-        except (OSError, ValueError):  # OpenSSL has accepted the file.
+        except OSError, ValueError:  # OpenSSL has accepted the file.
             return None
         fault = certificates.date_fault(chain, time.time(), self.expiries.get(cert))  # noqa: TID251 (a date)
         if fault and self._stamp is not None:

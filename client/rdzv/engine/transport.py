@@ -150,7 +150,7 @@ class Transport:
         self._write_wants_read = False
         try:
             sent = self.sock.send(self.unsent)
-        except (BlockingIOError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantWriteError:
             return
         except ssl.SSLWantReadError:
             self._write_wants_read = True
@@ -168,7 +168,7 @@ class Transport:
             # Bytes that TLS has already decrypted do not wake the selector.
             while data and isinstance(self.sock, ssl.SSLSocket) and (more := self.sock.pending()):
                 data += self.sock.recv(more)
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return b""
         except ssl.SSLWantWriteError:
             self._read_wants_write = True

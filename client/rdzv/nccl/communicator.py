@@ -5,7 +5,7 @@ An id is a secret that admits its holder to the communicator, so no repr shows o
 
 import asyncio
 import sys
-from typing import Generic, TypeVar
+from typing import Self
 
 from rdzv import arguments
 from rdzv.engine.background import call_listener
@@ -16,11 +16,8 @@ from rdzv.generation import GenerationState
 from rdzv.nccl.flow import Ask, IdRequest, Notify, failure, obtain
 from rdzv_proto.messages import Done, Fence, NcclFail, NcclIds, NcclReady
 
-CallsT = TypeVar("CallsT", bound=Calls | AsyncCalls)
-IdsT = TypeVar("IdsT", bound="UniqueIds | AsyncUniqueIds")
 
-
-class _Ids(Generic[CallsT]):
+class _Ids[CallsT: Calls | AsyncCalls]:
     """The ids of one attempt to create a communicator.
 
     Attributes:
@@ -70,7 +67,7 @@ class UniqueIds(_Ids[Calls]):
     """The result of `Generation.nccl_unique_id`. Use `bytes(ids)` to get a single id."""
 
     @classmethod
-    def fetch(cls, calls: Calls, request: IdRequest, fence: Fence) -> "UniqueIds":
+    def fetch(cls, calls: Calls, request: IdRequest, fence: Fence) -> UniqueIds:
         """Run the steps that get the ids."""
         flow = obtain(request, fence)
         step = next(flow)
@@ -109,7 +106,7 @@ class AsyncUniqueIds(_Ids[AsyncCalls]):
     """The asyncio version of `UniqueIds`."""
 
     @classmethod
-    async def fetch(cls, calls: AsyncCalls, request: IdRequest, fence: Fence) -> "AsyncUniqueIds":
+    async def fetch(cls, calls: AsyncCalls, request: IdRequest, fence: Fence) -> AsyncUniqueIds:
         """Run the steps that get the ids."""
         flow = obtain(request, fence)
         step = next(flow)
@@ -139,7 +136,7 @@ class AsyncUniqueIds(_Ids[AsyncCalls]):
         await self._calls.ask(self._failure(reason), Done)
 
 
-class _Comm(Generic[CallsT, IdsT]):
+class _Comm[CallsT: Calls | AsyncCalls, IdsT: "UniqueIds | AsyncUniqueIds"]:
     """A communicator that is being created."""
 
     def __init__(self, generation: GenerationState, calls: CallsT, request: IdRequest) -> None:
@@ -191,7 +188,7 @@ class _Comm(Generic[CallsT, IdsT]):
 class NcclComm(_Comm[Calls, UniqueIds]):
     """A context that fetches the ids on entry, and reports success or failure on exit."""
 
-    def __enter__(self) -> "NcclComm":
+    def __enter__(self) -> Self:
         self._watch(UniqueIds.fetch(self._calls, self._request, self._generation.fence))
         return self
 
@@ -212,7 +209,7 @@ class AsyncNcclComm(_Comm[AsyncCalls, AsyncUniqueIds]):
         super().__init__(generation, calls, request)
         self.revoked = RevokedFlag(lambda *call: call_soon(self._loop, call_listener, *call))
 
-    async def __aenter__(self) -> "AsyncNcclComm":
+    async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
         self._watch(await AsyncUniqueIds.fetch(self._calls, self._request, self._generation.fence))
         return self

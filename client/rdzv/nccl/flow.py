@@ -150,7 +150,7 @@ def _mint(
     index: int,
     source: Source | None,
     problem: RdzvError | None,
-) -> Generator[Step, Any, None]:
+) -> Generator[Step, Any]:
     try:
         if problem is not None or source is None:
             raise problem or MintFailed("nothing to mint with")

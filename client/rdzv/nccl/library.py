@@ -90,7 +90,7 @@ def version_here() -> int:
     for path in mapped():
         try:
             return load(path, os.RTLD_NOLOAD).version
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             continue
     return 0
 
@@ -167,7 +167,7 @@ def _package_folders(name: str) -> list[str]:
     """Locate a package without importing it. Its parents do get imported."""
     try:
         spec = find_spec(name)
-    except (ImportError, ValueError, AttributeError):
+    except ImportError, ValueError, AttributeError:
         return []
     return [] if spec is None else list(spec.submodule_search_locations or [])
 

@@ -16,7 +16,6 @@ import json
 import logging
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import TypeVar
 
 from torch.distributed import DistNetworkError, DistStoreError
 
@@ -25,7 +24,6 @@ from rdzv.errors import GenerationEnded, NotAMember, RdzvError, RequestTimeout, 
 
 log = logging.getLogger("rdzv")
 
-T = TypeVar("T")
 
 ROLE_INFO = "torchelastic/role_info/"
 ASSIGNED_RANKS = "torchelastic/assigned_ranks/"
@@ -90,7 +88,7 @@ class AgentStore:
             self._on_finished()
         try:
             total = self._generation.kv.add(key, amount)
-        except (GenerationEnded, NotAMember):
+        except GenerationEnded, NotAMember:
             return 0
         except RdzvError as error:
             raise _torch_error(error) from None
@@ -112,7 +110,7 @@ class AgentStore:
     def _write(self, action: Callable[[], object]) -> None:
         try:
             _until_answered(action)
-        except (GenerationEnded, NotAMember):
+        except GenerationEnded, NotAMember:
             pass  # the rejoin that follows makes a new generation with keys of its own
         except RdzvError as error:
             raise _torch_error(error) from None
@@ -120,7 +118,7 @@ class AgentStore:
     def _read(self, keys: list[str], timeout: timedelta) -> list[bytes]:
         try:
             return self._wait_for(keys, timeout.total_seconds())
-        except (GenerationEnded, NotAMember):
+        except GenerationEnded, NotAMember:
             return [self._placeholder(key) for key in keys]
         except RdzvError as error:
             raise _torch_error(error) from None
@@ -145,7 +143,7 @@ class AgentStore:
         return self._role_info
 
 
-def _until_answered(call: Callable[[], T]) -> T:
+def _until_answered[T](call: Callable[[], T]) -> T:
     """Repeat an idempotent call while the server is away. `reconnect_timeout` ends that."""
     while True:
         with contextlib.suppress(RequestTimeout):

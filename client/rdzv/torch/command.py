@@ -101,7 +101,7 @@ def _is_for_a_shell(script: str) -> bool:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
                 ast.parse(text)
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             return True
     return False
 
@@ -151,7 +151,7 @@ def _module_file(module: str) -> str:
     top, *below = module.split(".")
     try:
         spec = importlib.util.find_spec(top)  # It also knows archives and editable installs.
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return ""
     folders = [*(spec.submodule_search_locations or ())] if spec else []
     tops = [os.path.join(root, top) for root in ["", *sys.path]] + folders

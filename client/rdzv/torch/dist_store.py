@@ -17,7 +17,7 @@ Queues (`queue_push`, …) are not forwarded to Python stores by torch.
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from torch.distributed import DistNetworkError, DistStoreError, Store
 
@@ -26,8 +26,6 @@ from rdzv.blocking import Client, Worker
 from rdzv.kv import Kv
 from rdzv_proto import limits
 
-P = ParamSpec("P")
-R = TypeVar("R")
 Value = bytes | str
 
 PREFIX = "store/"
@@ -36,7 +34,7 @@ PREFIX = "store/"
 PART_BYTES = limits.VALUE_BYTES_MAX // 2
 """A long multi-set is sent in parts of this size. The margin is for multi-byte characters."""
 
-_alive: list["RdzvStore"] = []
+_alive: list[RdzvStore] = []
 """C++ holds no reference to the Python object, whose methods would vanish if it were collected.
 This list keeps every store alive until it is closed.
 """
@@ -66,7 +64,7 @@ class RdzvStore(Store):
         _alive.append(self)
 
     @classmethod
-    def from_env(cls, **more: Any) -> "RdzvStore":
+    def from_env(cls, **more: Any) -> RdzvStore:
         """Open the keys of the generation in which torchrun started this worker.
 
         Raises:
@@ -83,7 +81,7 @@ class RdzvStore(Store):
         if self._worker is not None:
             self._worker.close()
 
-    def clone(self) -> "RdzvStore":
+    def clone(self) -> RdzvStore:
         """Return another store over the same keys, with its own timeout."""
         return type(self)(self._kv, prefix=self._prefix, timeout=self.timeout)
 
@@ -186,7 +184,7 @@ class RdzvStore(Store):
         step = limits.KEYS_PER_REQUEST_MAX
         return [full[first : first + step] for first in range(0, len(full), step)]
 
-    def _do(self, action: Callable[P, R], *args: P.args, **more: P.kwargs) -> R:
+    def _do[**P, R](self, action: Callable[P, R], *args: P.args, **more: P.kwargs) -> R:
         """Call `action`, and convert its errors to those of torch's own stores."""
         try:
             return action(*args, **more)

@@ -16,7 +16,7 @@ from rdzv.torch.inprocess import channel
 
 _agent = threading.local()
 
-_exporting: set["WorkerExport"] = set()
+_exporting: set[WorkerExport] = set()
 _users_own: dict[str, str | None] = {}
 """The settings that the process had before its first agent. A later launch must get those."""
 

@@ -64,11 +64,6 @@ CRASHING_S_MAX = 300.0
 needs another node.
 """
 
-AGENT_SHUTS_DOWN_FIRST = "_rdzv_handler" in LocalElasticAgent._shutdown.__code__.co_names
-"""Up to torch 2.7 the agent calls `shutdown()` before the launcher knows the result. The launcher
-then calls it again.
-"""
-
 
 class Terminated(BaseException):
     """SIGTERM arrived."""
@@ -176,7 +171,6 @@ class RdzvHandler(RendezvousHandler):
         self._export = WorkerExport(client)
         self._finished = False
         self._finish_confirmed = False
-        self._reason_follows = False
         self._got_sigterm = False
         self._stopping = False
         """A signal has made torch begin to stop the workers."""
@@ -198,7 +192,7 @@ class RdzvHandler(RendezvousHandler):
             _give_elastic_workers_time()
 
     @classmethod
-    def create(cls, params: RendezvousParameters) -> "RdzvHandler":
+    def create(cls, params: RendezvousParameters) -> RdzvHandler:
         """Create a handler from torchrun's flags. An invalid setting raises a ValueError."""
         logs.set_up()
         settings = conf.read(params.config, os.environ)
@@ -310,9 +304,6 @@ class RdzvHandler(RendezvousHandler):
     def shutdown(self) -> bool:
         """Leave the run, and tell the server why."""
         if self._node.ended:
-            return True
-        if AGENT_SHUTS_DOWN_FIRST and self._workers_failed():
-            self._reason_follows = True
             return True
         kind, detail, exit_code = self._why()
         self._end(kind, detail, exit_code, self._settings.close_timeout_s)
@@ -542,9 +533,6 @@ class RdzvHandler(RendezvousHandler):
                 self._run, engine.local_host, welcome.observed_host, engine.local_host,
             )  # fmt: skip
 
-    def _workers_failed(self) -> bool:
-        return sys.exc_info()[1] is None and not self._finished and self._store is not None
-
     def _why(self) -> tuple[LeaveKind, str, int | None]:
         """torch does not say why it shuts down, so look at the exception that is being handled."""
         error = sys.exc_info()[1]
@@ -574,11 +562,8 @@ class RdzvHandler(RendezvousHandler):
         # A forked child must not leave on behalf of its parent.
         if self._node.ended or os.getpid() != self._pid:
             return
-        kind = self._kind_after_signal()
-        if self._reason_follows:
-            kind = "failed"
         left = self._supervisor and self._supervisor.left
-        self._end(kind, left or "the agent ended", None, LEAVE_S)
+        self._end(self._kind_after_signal(), left or "the agent ended", None, LEAVE_S)
 
     def _end(self, kind: LeaveKind, detail: str, exit_code: int | None, limit_s: float) -> None:
         try:

@@ -15,7 +15,7 @@ ENDPOINT_KEY = "rdzv_endpoint"
 """The name under which the setting `endpoint` passes through torch."""
 
 
-def get_handler_factory() -> "Callable[[RendezvousParameters], RendezvousHandler]":
+def get_handler_factory() -> Callable[[RendezvousParameters], RendezvousHandler]:
     """Return the function that torch registers for this backend."""
     _allow_endpoint_key()
     return create_handler
@@ -41,7 +41,7 @@ def _allow_endpoint_key() -> None:
     vars(utils)["_parse_rendezvous_config"] = parse
 
 
-def create_handler(params: "RendezvousParameters") -> "RendezvousHandler":
+def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     """Create the rendezvous handler of one agent."""
     try:
         from rdzv.torch.handler import RdzvHandler

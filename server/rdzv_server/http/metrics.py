@@ -226,7 +226,7 @@ class _Page(Collector):
         try:
             with open("/proc/self/statm", "rb") as file:
                 resident = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             return
         yield _gauge("process_resident_memory_bytes", "Memory in use.", resident)
 

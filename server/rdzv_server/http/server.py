@@ -176,7 +176,7 @@ class _QuietHandler(web.RequestHandler):
             del head[self._head_bytes_max :]
         try:
             super().data_received(bytes(head[start:]))
-        except (LookupError, ValueError):  # aiohttp does not catch all errors of its URL parser.
+        except LookupError, ValueError:  # aiohttp does not catch all errors of its URL parser.
             self.force_close()
         for message, _ in self._messages:
             # A parser's error and its frames form a cycle with all of `data`, which would stay.

@@ -390,7 +390,7 @@ class Acceptor:
             self._sockets.rotate()
             try:
                 conn, address = self._sockets[0].accept()
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 empty += 1
                 continue
             except OSError as error:
@@ -489,7 +489,7 @@ class Acceptor:
         finally:
             peek.cancel()
 
-    def _arrived(self, peer: Abortable, task: "asyncio.Task[None]") -> None:
+    def _arrived(self, peer: Abortable, task: asyncio.Task[None]) -> None:
         del self._arriving[peer]
         self._aside.discard(peer)
         self._shaking.pop(peer, None)

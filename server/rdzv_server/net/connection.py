@@ -73,7 +73,7 @@ class Host(Protocol):
     backlogs: Backlogs
     admission: Admission
     gate: Gate | None
-    redirector: "Redirector | None"
+    redirector: Redirector | None
     delays: Delays
     report: Reporter
     core: Coordinator
@@ -85,16 +85,16 @@ class Host(Protocol):
     def disconnected(self, stream: Stream, reason: str) -> None:
         """Forget a closed socket."""
 
-    def opened(self, connection: "Connection") -> None:
+    def opened(self, connection: Connection) -> None:
         """Announce a connection to the core, after a valid preamble."""
 
-    def lost(self, connection: "Connection", reason: str) -> None:
+    def lost(self, connection: Connection, reason: str) -> None:
         """Remove a connection from the core, even if its socket is still draining."""
 
     def note_old_input(self, stream: Stream) -> None:
         """Announce that its next requests wait in the server, or have waited."""
 
-    def received(self, connection: "Connection", request_id: int, message: msg.AnyRequest) -> None:
+    def received(self, connection: Connection, request_id: int, message: msg.AnyRequest) -> None:
         """Pass a request to the core. `Pace.begin` must have been called."""
 
     def handle(self, event: events.Event, cause: Stream | None = None) -> None:

@@ -24,7 +24,7 @@ class Owner(Protocol):
 
     codec: Codec
     counted_bytes: int
-    postponed: "Postponed | None"
+    postponed: Postponed | None
 
     def take_postponed(self, body: bytes) -> None: ...
     def send_counted(self, data: bytes) -> None: ...

@@ -236,7 +236,7 @@ class Server:
 
     async def _wait_closed(self) -> None:
         self._crowds.flush()
-        with contextlib.suppress(asyncio.TimeoutError):
+        with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._empty.wait(), SHUTDOWN_S)
 
     def _go_silent(self) -> None:

@@ -116,7 +116,7 @@ class Redirector:
         self.own: int | None = None
         """The shard that this server leads."""
 
-    def protocol(self) -> "StandbyConnection":
+    def protocol(self) -> StandbyConnection:
         return StandbyConnection(self)
 
     def forget_leaders(self, trouble: str = "") -> None:
@@ -124,7 +124,7 @@ class Redirector:
         for number in range(self.shards):
             self._update(number, _Shard(trouble=trouble))
 
-    def set_leaders(self, leaders: "Leaders", trouble: str = "") -> None:
+    def set_leaders(self, leaders: Leaders, trouble: str = "") -> None:
         """Note the leaders. `trouble` is the reason why this server has failed to take over."""
         for number, (leader, alive) in enumerate(leaders):
             if leader == self._address:  # an earlier process whose lease is still valid
@@ -148,10 +148,10 @@ class Redirector:
 
     # --- from connections ---------------------------------------------------------------------
 
-    def opened(self, connection: "StandbyConnection") -> None:
+    def opened(self, connection: StandbyConnection) -> None:
         self._connections.add(connection)
 
-    def gone(self, connection: "StandbyConnection") -> None:
+    def gone(self, connection: StandbyConnection) -> None:
         self.admission.closed(connection)
         self._connections.discard(connection)
         for shard in self._shards:
@@ -287,7 +287,7 @@ class StandbyConnection(Abortable):
         try:
             while not self._ignoring_input and (body := self._frames.pop()) is not None:
                 self._take(body)
-        except (FrameTooLargeError, codec.MalformedError):
+        except FrameTooLargeError, codec.MalformedError:
             self.abort()
 
     def _take(self, body: bytes) -> None:
@@ -360,7 +360,7 @@ class Standby:
 
     def __init__(
         self,
-        cluster: "Cluster",
+        cluster: Cluster,
         sockets: Sequence[socket.socket],
         admission: Admission,
         health: Health,
@@ -386,7 +386,7 @@ class Standby:
         self._acceptor.start()
         announced = False
 
-        def on_leader(leaders: "Leaders") -> None:
+        def on_leader(leaders: Leaders) -> None:
             nonlocal announced
             if self._trouble and not self._cluster.leaderless:
                 self.redirector.forget_leaders(self._trouble)

@@ -97,7 +97,7 @@ class Verifiers:
         self.stuck.add(host)
         self._on_stuck()
 
-    def _done(self, host: str, work: "asyncio.Future[None]") -> None:
+    def _done(self, host: str, work: asyncio.Future[None]) -> None:
         self._busy.pop(host).cancel()
         self._strangers.discard(host)
         self.stuck.discard(host)
@@ -198,7 +198,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     # --- from the protocol --------------------------------------------------------------------
 
-    def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if data and not self.is_closing():
             records: list[bytes] = []
             try:
@@ -266,7 +266,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._ended = bool(parts) and not parts[-1]
         self._schedule()
 
-    def _verify(self) -> "asyncio.Future[None]":
+    def _verify(self) -> asyncio.Future[None]:
         work = asyncio.wrap_future(in_thread(VERIFIER_THREAD, self._shake))
         work.add_done_callback(self._thread_done)
         return work
@@ -277,7 +277,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         finally:
             self._thread_s = time.thread_time()  # The thread is new.
 
-    def _thread_done(self, work: "asyncio.Future[None]") -> None:
+    def _thread_done(self, work: asyncio.Future[None]) -> None:
         self._verifiers.charge(self._host, self._thread_s)
         error, self._deferred = work.exception(), False
         if error is None or isinstance(error, BlockingIOError):  # No thread could be started.

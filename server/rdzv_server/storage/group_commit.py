@@ -164,12 +164,12 @@ class GroupCommit:
         """Make a trial, and wait briefly for its result."""
         self.begin_trial()
         if not (self._closed or self._failed):
-            with contextlib.suppress(asyncio.TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._idle.wait(), TRIAL_S)
 
     async def close(self) -> None:
         """Store what is left, within a time limit, and close the store."""
-        with contextlib.suppress(asyncio.TimeoutError):
+        with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._idle.wait(), CLOSE_S)
         self._closed = True
         if self._store is None:
@@ -183,7 +183,7 @@ class GroupCommit:
 
         self._jobs.put(close)
         self._jobs.put(None)
-        with contextlib.suppress(asyncio.TimeoutError):
+        with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(closed.wait(), CLOSE_S)
 
     def abandon(self) -> None:

@@ -80,7 +80,7 @@ def main(arguments: list[str]) -> int:
     for name in options.questions or QUESTIONS:
         try:
             found[name] = ask(name, options.rounds)
-        except (Exception, SystemExit):  # noqa: BLE001 (the other questions are still worth their time)
+        except Exception, SystemExit:  # noqa: BLE001 (the other questions are still worth their time)
             traceback.print_exc()
             failed.append(name)
         else:

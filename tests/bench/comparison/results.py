@@ -62,7 +62,7 @@ def this_machine() -> Machine:
         versions.append(f"etcd {execute('etcd', '--version').stdout.split()[2]}")
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     return Machine(
-        date=datetime.datetime.now(datetime.timezone.utc).date().isoformat(),
+        date=datetime.datetime.now(datetime.UTC).date().isoformat(),
         cpu=model[1] if model else platform.machine(),
         cores=len(os.sched_getaffinity(0)),
         memory_gib=round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30),

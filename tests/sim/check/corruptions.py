@@ -8,7 +8,6 @@ import copy
 import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from typing import TypeVar
 
 from tests.sim.check.entries import Entry
 from tests.sim.check.good import COUNTER
@@ -21,8 +20,6 @@ CORRUPTIONS: dict[str, Corruption] = {}
 _WRITES = ("put", "append", "cas")
 NEVER = "<never>"
 LATER_S = 0.0001
-
-T = TypeVar("T")
 
 
 class NothingFoundError(Exception):
@@ -436,7 +433,7 @@ def _some(ops: History, rng: random.Random, op: str) -> list[Entry]:
     return found
 
 
-def _first(candidates: Iterable[T]) -> T:
+def _first[T](candidates: Iterable[T]) -> T:
     for one in candidates:
         return one
     raise NothingFoundError

@@ -11,7 +11,7 @@ from rdzv.credentials import Credentials
 from rdzv_proto import auth
 
 NAMES = ("localhost", "127.0.0.1")
-NOW = datetime.datetime.now(datetime.timezone.utc)
+NOW = datetime.datetime.now(datetime.UTC)
 DAY = datetime.timedelta(days=1)
 
 

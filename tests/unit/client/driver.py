@@ -1,7 +1,7 @@
 """Drives a client session with hand-made server bytes, in virtual time."""
 
 import random
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv.session.auth import Prover
 from rdzv.session.events import Answered, Event, StateChanged
@@ -10,8 +10,6 @@ from rdzv.session.wire import Hello
 from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.framing import PREAMBLE, FrameBuffer
-
-E = TypeVar("E")
 
 HELLO = msg.HelloNode(run="llama", node_id="node-1", name="node-1", incarnation=b"i" * 16)
 TOKEN = b"t" * 16
@@ -138,7 +136,7 @@ class Driver:
         return got
 
 
-def only(events: list[Event], kind: type[E]) -> E:
+def only[E](events: list[Event], kind: type[E]) -> E:
     (found,) = [e for e in events if isinstance(e, kind)]
     return found
 

@@ -15,7 +15,7 @@ import ssl
 import struct
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, Self, cast
 
 from msgspec.structs import replace
 
@@ -26,7 +26,6 @@ from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE, FrameBuffer
 from tests.kit.wait import until
 
-R = TypeVar("R", bound=msg.AnyRequest)
 Answer = Callable[[Any], msg.AnyReply | None]
 
 FENCE = msg.Fence(7, 1)
@@ -37,7 +36,7 @@ PATIENCE_S = 10.0
 class Peer:
     """One connection."""
 
-    def __init__(self, server: "FakeServer", sock: socket.socket) -> None:
+    def __init__(self, server: FakeServer, sock: socket.socket) -> None:
         self.server, self.sock = server, sock
         self.gone = threading.Event()
         """The other side ended the connection."""
@@ -177,7 +176,7 @@ class FakeServer:
         self._thread = threading.Thread(target=self._accept, name="fake-accept", daemon=True)
         self._thread.start()
 
-    def __enter__(self) -> "FakeServer":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -191,7 +190,9 @@ class FakeServer:
 
     # --- setup --------------------------------------------------------------------------------
 
-    def on(self, kind: type[R], answer: Callable[[R], msg.AnyReply | None] | None) -> None:
+    def on[R: msg.AnyRequest](
+        self, kind: type[R], answer: Callable[[R], msg.AnyReply | None] | None
+    ) -> None:
         """Set the handler for a kind of request. None leaves them unanswered."""
         self._answers[kind] = cast("Answer | None", answer)
 
@@ -207,13 +208,13 @@ class FakeServer:
 
     # --- inspection ---------------------------------------------------------------------------
 
-    def all(self, kind: type[R]) -> list[R]:
+    def all[R: msg.AnyRequest](self, kind: type[R]) -> list[R]:
         return [m for _, m in list(self.got) if isinstance(m, kind)]
 
     def ids(self, kind: type[msg.AnyRequest]) -> list[int]:
         return [i for i, m in list(self.got) if isinstance(m, kind)]
 
-    def wait_for(self, kind: type[R], count: int = 1) -> R:
+    def wait_for[R: msg.AnyRequest](self, kind: type[R], count: int = 1) -> R:
         """The newest request of a kind, once `count` have arrived."""
         what = f"{count} x {kind.op} at the server"
         return until(lambda: self.all(kind)[count - 1 :], PATIENCE_S, what)[-1]

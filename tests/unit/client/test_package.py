@@ -25,9 +25,9 @@ def test_lazy_exports_are_the_real_classes() -> None:
     assert rdzv.__version__ == __version__
 
 
-def test_an_unknown_name_is_an_attribute_error() -> None:
-    with pytest.raises(AttributeError, match="'rdzv' has no attribute 'Clinet'"):
-        _ = rdzv.Clinet
+@pytest.mark.parametrize("name", ["errors", "RdzvError", "Client"])
+def test_an_export_can_be_the_first_that_is_used(name: str) -> None:
+    subprocess.run([sys.executable, "-c", f"import rdzv; rdzv.{name}.__name__"], check=True)
 
 
 def test_importing_it_loads_nothing_but_itself() -> None:

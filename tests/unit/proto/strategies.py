@@ -1,6 +1,6 @@
 """Hypothesis strategies and plain data for every message, derived from the table of messages."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from hypothesis import settings
@@ -9,8 +9,6 @@ from msgspec import inspect
 
 from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 ALL: dict[str, type[msg.Message]] = {**msg.REQUESTS, **msg.REPLIES, **msg.PUSHES}
 
@@ -23,7 +21,7 @@ _PRINTABLE = st.characters(exclude_categories=("Cs", "Cc"), exclude_characters="
 _ANY = st.characters(exclude_categories=["Cs"])
 
 
-def structs(kind: type[S]) -> st.SearchStrategy[S]:
+def structs[S: msgspec.Struct](kind: type[S]) -> st.SearchStrategy[S]:
     """Values of a message or part; fields that have a default are sometimes left out."""
     info = inspect.type_info(kind)
     assert isinstance(info, inspect.StructType)
@@ -77,10 +75,12 @@ def agrees(value: object, sent: object) -> bool:
         )
     if isinstance(value, msgspec.Struct):
         assert isinstance(sent, list)
-        return all(map(agrees, [getattr(value, n) for n in value.__struct_fields__], sent))
+        return all(
+            map(agrees, [getattr(value, n) for n in value.__struct_fields__], sent, strict=False)
+        )
     if isinstance(value, list):
         assert isinstance(sent, list)
-        return len(value) == len(sent) and all(map(agrees, value, sent))
+        return len(value) == len(sent) and all(map(agrees, value, sent, strict=False))
     return type(value) is type(sent) and value == sent
 
 

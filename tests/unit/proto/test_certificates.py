@@ -2,7 +2,7 @@
 
 import contextlib
 import ssl
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -13,7 +13,7 @@ from rdzv_proto import certificates
 
 @pytest.mark.parametrize("years", [(1999, 2049), (2020, 2050), (2050, 9999)])
 def test_both_forms_of_a_date_are_read(tmp_path: Path, years: tuple[int, int]) -> None:
-    start, end = (datetime(year, 12, 31, 23, 59, 58, tzinfo=timezone.utc) for year in years)
+    start, end = (datetime(year, 12, 31, 23, 59, 58, tzinfo=UTC) for year in years)
     leaf = trustme.CA().create_child_ca().issue_cert("a", not_before=start, not_after=end)
     leaf.private_key_and_cert_chain_pem.write_to_path(tmp_path / "chain.pem")
     own, _issuer = certificates.read(tmp_path / "chain.pem")

@@ -6,6 +6,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import msgpack
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -335,8 +336,7 @@ def test_a_hello_has_the_oldest_version_in_its_frame_and_the_newest_in_a_field(
 ) -> None:
     for low, high in RANGES:
         side = spoken(low, high)
-        fields = {name: getattr(hello, name) for name in hello.__struct_fields__}
-        said = type(hello)(**(fields | {"protocol_max": side.protocol_max}))
+        said = msgspec.structs.replace(hello, protocol_max=side.protocol_max)
         assert announced(said, side.oldest.encode(7, said)[4:]) == (low, high)
 
 

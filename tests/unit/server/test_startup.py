@@ -474,7 +474,7 @@ async def test_heartbeats_are_answered_after_a_request_that_was_refused_meanwhil
     peer.send(msg.KvAdd(key="k", delta=1))
     peer.send(msg.Heartbeat())
     told: list[object] = []
-    with contextlib.suppress(asyncio.TimeoutError):
+    with contextlib.suppress(TimeoutError):
         while not any(isinstance(message, msg.Alive) for message in told):
             told.append(await asyncio.wait_for(peer.next(), 1))
     starts.kept.error = None

@@ -158,7 +158,7 @@ def test_t4_without_a_client_ca_clients_have_no_names(files: Files) -> None:
 
 
 def bad_clients(ca: trustme.CA) -> dict[str, trustme.LeafCert | None]:
-    past = datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
+    past = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
     return {
         "none": None,
         "of another authority": trustme.CA().issue_cert("node-3"),
@@ -241,7 +241,7 @@ def test_a_failed_reload_keeps_the_old_certificate(files: Files) -> None:
 def test_an_expired_certificate_does_not_replace_a_good_one(files: Files, chain: bool) -> None:
     ca = files.ca.create_child_ca() if chain else files.ca
     server = ServerTls(files.write("s.pem", ca.issue_cert("server")), None, None)
-    past = datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
+    past = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
     files.write("s.pem", ca.issue_cert("server", not_after=past))
     with pytest.raises(ValueError, match="it has expired"):
         server.reload()
@@ -253,13 +253,13 @@ def test_a_chain_with_an_expired_issuer_replaces_a_good_one_only_at_the_last_mom
 ) -> None:
     server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None)
     reloader = Reloader([Reloadable("tls", server.paths, server.reload)])
-    before, past = server.context, datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
+    before, past = server.context, datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
     with files.write("s.pem", files.ca.issue_cert("server")).open("ab") as chain:
         chain.write(files.ca.issue_cert("issuer", not_after=past).cert_chain_pems[0].bytes())
     reloader.reload_changed()
     assert reloader.failing()
     assert server.context is before
-    before.expires_at = datetime.datetime.now(datetime.timezone.utc).timestamp() + 60
+    before.expires_at = datetime.datetime.now(datetime.UTC).timestamp() + 60
     reloader.reload_changed()
     assert server.context is not before
 
@@ -269,7 +269,7 @@ def test_a_certificate_from_the_future_takes_over_when_it_is_valid(
 ) -> None:
     server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None)
     before, reloader = server.context, Reloader([Reloadable("tls", server.paths, server.reload)])
-    tomorrow = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(1)
+    tomorrow = datetime.datetime.now(datetime.UTC) + datetime.timedelta(1)
     files.write("s.pem", files.ca.issue_cert("server", not_before=tomorrow))
     reloader.reload_all()
     assert server.context is before
@@ -418,7 +418,7 @@ def test_an_oversized_certificate_chain_is_refused(files: Files) -> None:
 
 
 def test_the_expiry_is_that_of_an_intermediate_if_it_comes_first(tmp_path: Path) -> None:
-    late = datetime.datetime(4000, 1, 1, tzinfo=datetime.timezone.utc)
+    late = datetime.datetime(4000, 1, 1, tzinfo=datetime.UTC)
     path = tmp_path / "chain.pem"
     leaf = trustme.CA().create_child_ca().issue_cert("localhost", not_after=late)
     leaf.private_key_and_cert_chain_pem.write_to_path(path)

@@ -30,7 +30,7 @@ def each_address(listed: list[Endpoint]) -> Iterator[Endpoint]:
     for to in listed:
         try:
             found = socket.getaddrinfo(to.host, to.port, type=socket.SOCK_STREAM)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             found = []  # `check_path` explains it.
         families = (
             list(dict.fromkeys(str(row[4][0]) for row in found if row[0] == family))

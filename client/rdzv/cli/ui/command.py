@@ -6,11 +6,13 @@ import os
 import secrets
 import stat
 from typing import TextIO
+lazy import asyncio
 
 import click
 
 from rdzv.cli.common import Target
 from rdzv_proto.auth import check_private
+lazy from rdzv.cli.ui import web
 
 PORT = 29580
 """This is near the server's ports, but beyond those that people pick for a second server."""
@@ -52,10 +54,6 @@ def ui(target: Target, host: str, port: int, password_file: TextIO | None) -> No
         if stat.S_ISREG(mode := os.fstat(password_file.fileno()).st_mode):  # It may be a pipe.
             check_private(mode, f"--password-file {password_file.name}", password_file.name)
     target.admin().close()  # A wrong address or token is better reported here than on the page.
-
-    import asyncio
-
-    from rdzv.cli.ui import web
 
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(web.serve(target, host, port, password, in_link=password_file is None))

@@ -11,7 +11,6 @@ import enum
 import os
 import socket
 import struct
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -33,7 +32,7 @@ Tally = dict[int, int]
 
 class _Kind(enum.Enum):
     @classmethod
-    def _missing_(cls, value: object) -> "_Kind":
+    def _missing_(cls, value: object) -> _Kind:
         return cls["UNKNOWN"]
 
 
@@ -164,9 +163,6 @@ class Update(msgspec.Struct, frozen=True, omit_defaults=True):
     tally: Tally = {}
 
 
-T = TypeVar("T", Order, Update)
-
-
 def new_socket() -> socket.socket:
     """Packets keep their boundaries, so threads and signal handlers can send without a lock."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -188,7 +184,7 @@ def own_peer(sock: socket.socket) -> int | None:
 _DECODERS = {kind: bounds.decoder(kind) for kind in (Order, Update)}
 
 
-class Channel(Generic[T]):
+class Channel[T: (Order, Update)]:
     """One end of the socket. It receives messages of type `T`."""
 
     def __init__(self, sock: socket.socket, kind: type[T]) -> None:
@@ -205,7 +201,7 @@ class Channel(Generic[T]):
         """Return the next message, or None if the peer is gone or makes no sense."""
         try:
             return self._decoder.decode(self._packet())
-        except (OSError, ValueError, msgspec.DecodeError):
+        except OSError, ValueError, msgspec.DecodeError:
             return None
 
     def _packet(self) -> bytes:

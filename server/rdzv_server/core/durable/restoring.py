@@ -352,7 +352,7 @@ def _group(tables: Tables, name: str, record: records.StoredGroup, nexts: Paged)
     return group
 
 
-def _rows(by_kind: _ByKind, kind: str, of: type[records.T]) -> Iterator[tuple[Key, records.T]]:
+def _rows[T](by_kind: _ByKind, kind: str, of: type[T]) -> Iterator[tuple[Key, T]]:
     return ((key, _unpack(key, data, of)) for key, data in by_kind.get(kind, []))
 
 
@@ -367,7 +367,7 @@ def _generation_of(tables: Tables, run_id: str) -> Generation:
     return generation
 
 
-def _unpack(key: Key, data: bytes, kind: type[records.T]) -> records.T:
+def _unpack[T](key: Key, data: bytes, kind: type[T]) -> T:
     try:
         return unpack(data, kind)
     except _DECODE_ERRORS as error:

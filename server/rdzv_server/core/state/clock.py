@@ -9,7 +9,6 @@ Redis Sentinel's TILT mode and etcd's lease extension serve the same purpose.
 import heapq
 import math
 from collections.abc import Callable, Hashable, Iterator
-from typing import Generic, TypeVar
 
 TICK_S = 0.1
 """The server calls the core at least this often. Ten wake-ups a second cost nothing measurable and
@@ -22,7 +21,6 @@ STALL_S = 2 * TICK_S
 WALL_STEP_S = 1.0
 """The core follows the wall clock only if that is this far off, so that durations stay exact."""
 
-K = TypeVar("K", bound=Hashable)
 
 STALE_MIN = 1_024
 """The heaps may always hold this many stale entries, so that small ones are rarely rebuilt."""
@@ -73,7 +71,7 @@ class RunClock:
         return max(0, round((self.monotonic(t) + self._wall_offset_s) * 1000))
 
 
-class _Lane(Generic[K]):
+class _Lane[K: Hashable]:
     """The deadlines of one owner."""
 
     __slots__ = ("front", "heap", "not_before", "owner")
@@ -86,7 +84,7 @@ class _Lane(Generic[K]):
         """Its valid entry among the fronts: that of its head, unless it has given way."""
 
 
-class Deadlines(Generic[K]):
+class Deadlines[K: Hashable]:
     """One deadline for each key, in running seconds.
 
     Sessions postpone their deadlines all the time, so that must not touch a heap. A heap keeps

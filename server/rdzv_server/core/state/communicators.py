@@ -149,7 +149,7 @@ class Shape(Struct, frozen=True):
     """The rank that mints all ids. With None, the first rank of each block mints one."""
 
     @staticmethod
-    def of(nranks: int, n_ids: int, minter: int | None) -> "Shape":
+    def of(nranks: int, n_ids: int, minter: int | None) -> Shape:
         """Validate the parameters. Rank 0 mints a single id unless another minter is given."""
         if n_ids > nranks:
             raise Refused(

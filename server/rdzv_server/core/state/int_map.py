@@ -1,14 +1,11 @@
 """A dict for numbers that clients choose."""
 
 from collections.abc import Iterator, MutableMapping, ValuesView
-from typing import TypeVar
 
 from rdzv_server.core.state.quotas import shrunk
 
-V = TypeVar("V")
 
-
-class IntMap(MutableMapping[int, V]):
+class IntMap[V](MutableMapping[int, V]):
     """Keeps its keys as texts, whose hashes are salted.
 
     An int is its own hash. With ranks chosen to collide, each insertion into a plain dict can take

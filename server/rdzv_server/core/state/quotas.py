@@ -2,7 +2,6 @@
 
 from collections import Counter, OrderedDict
 from collections.abc import Iterator, Mapping
-from typing import TypeVar
 
 from rdzv_proto import limits
 from rdzv_proto.errors import ERRORS, ErrorCode
@@ -26,8 +25,6 @@ _BARE = {
     for code, row in ERRORS.items()
 }
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 SHARES = 2
 """A table holds this many times the limit of one run, so a run evicts at most the older half."""
@@ -36,7 +33,7 @@ TABLE_BYTES, ENTRY_BYTES = 384, 150
 """A dict that has only grown takes less than this for itself, and for each entry."""
 
 
-def shrunk(table: dict[K, V]) -> dict[K, V]:
+def shrunk[K, V](table: dict[K, V]) -> dict[K, V]:
     """Return a smaller copy if most entries are gone. No quota counts the room they leave."""
     size = table.__sizeof__()  # `sys.getsizeof` costs five times as much, at each answer.
     return dict(table) if size > TABLE_BYTES + ENTRY_BYTES * len(table) else table
@@ -141,7 +138,7 @@ class Account:
             )
 
 
-class BoundedTable(Mapping[K, V]):
+class BoundedTable[K, V](Mapping[K, V]):
     """A table that all runs share. A run at its limit evicts its own oldest entry."""
 
     def __init__(self) -> None:

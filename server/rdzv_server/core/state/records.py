@@ -5,7 +5,7 @@ hashes. New fields go at the end and have defaults, so that older files stay rea
 is stored in the form in which it is sent, with times from the wall clock.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -56,7 +56,7 @@ class StoredSession(_Stored, frozen=True):
     fence: Fence | None
     rank: int
     worker_hashes: list[tuple[int, bytes]]
-    member: "StoredMember | None" = None
+    member: StoredMember | None = None
     domain: str = ""
 
 
@@ -218,8 +218,6 @@ class StoredSeen(_Stored, frozen=True):
 
 _encode = msgspec.msgpack.Encoder().encode
 
-T = TypeVar("T")
-
 
 def pack(value: Any) -> bytes:
     """Encode a record, truncated to the bounds that `unpack` checks."""
@@ -227,7 +225,7 @@ def pack(value: Any) -> bytes:
     return _encode(_fitted(value) if bounds.bounded(kind) else value)
 
 
-def _fitted(value: T) -> T:
+def _fitted[T](value: T) -> T:
     try:
         return bounds.fit(value)
     except bounds.BoundsError:
@@ -240,7 +238,7 @@ def pack_generation(record: StoredGeneration) -> bytes:
     return _encode(replace(head, participants=record.participants))
 
 
-def unpack(data: bytes, kind: type[T]) -> T:
+def unpack[T](data: bytes, kind: type[T]) -> T:
     """Decode a record or raise `MsgspecError`. Overlong texts from older servers are truncated."""
     found: T = bounds.load(data, kind)
     return found

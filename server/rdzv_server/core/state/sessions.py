@@ -40,7 +40,7 @@ class ConnectionState(Struct):
     local_host: str
     role: Role | None = None
     """None until its hello."""
-    session: "Session | None" = None
+    session: Session | None = None
     grant: Grant = EVERYTHING
     names: tuple[str, ...] | None = None
     """The names in the client's certificate, or None if the server asks for no certificate."""
@@ -140,7 +140,7 @@ class Session:
     acknowledged: int = 0
     parked: dict[int, type[msg.AnyRequest]] = field(default_factory=dict)
     """The types of the requests that wait for an answer, by request id."""
-    member: "Member | None" = None
+    member: Member | None = None
     fence: msg.Fence | None = None
     """The generation a worker is attached to."""
     rank: int = 0
@@ -281,9 +281,9 @@ class Member:
     """A drained member does not hold its hint, but gets it back when it is undrained."""
     was_undrained: bool = False
     """Another launch may have taken its place meanwhile. It then stands by, as it did before."""
-    rival: "Member | None" = None
+    rival: Member | None = None
     """A suspect that holds the same hint; the join waits until that is settled."""
-    heirs: "tuple[Member, ...]" = ()
+    heirs: tuple[Member, ...] = ()
     """The members whose rival it is, in their order."""
     has_state: bool = False
     """Its elastic workers have reported the training state since they started."""

@@ -10,7 +10,6 @@ from collections import OrderedDict, deque
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from itertools import islice
-from typing import Generic, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -19,8 +18,6 @@ from rdzv_proto import limits, tcpstore
 from rdzv_proto.messages import Fence
 from rdzv_proto.tcpstore import AnyRequest, BadRequestError, Parser, blob, number
 from rdzv_server.core.state.quotas import Quota, shrunk
-
-C = TypeVar("C", bound=Hashable)
 
 _Write = (
     tcpstore.Set
@@ -53,7 +50,7 @@ TICKED_PER_STEP = 4_096
 
 
 @dataclass(slots=True, eq=False)
-class StoreWait(Generic[C]):
+class StoreWait[C: Hashable]:
     """A WAIT or BARRIER request that is blocked."""
 
     client: C
@@ -73,7 +70,7 @@ class StoreFullError(BadRequestError):
         )
 
 
-class StoreKeys(Generic[C]):
+class StoreKeys[C: Hashable]:
     """The keys, queues and waits of one store. All three count against the quota."""
 
     __slots__ = (
@@ -412,7 +409,7 @@ class StoreClient(Struct, eq=False):
 
     conn: int
     peer_host: str
-    store: "Store"
+    store: Store
     parser: Parser = msgspec.field(default_factory=Parser)
     held_bytes: int = 0
     """The size of an incomplete request that counts against the quota."""

@@ -236,7 +236,7 @@ class Election:
                 return
             lead.extend(asked_at + self._safe_s)
             lead.renew_at = time.monotonic() + self._lease_s / 3
-            with contextlib.suppress(asyncio.TimeoutError):
+            with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._until_renewal(claim, lead), self._lease_s / 3)
 
     def renew_blocking(self, claim: Claim, lead: Lead) -> None:

@@ -266,7 +266,7 @@ class Gateway:
                     if response.status >= HTTPStatus.BAD_GATEWAY:  # A proxy has lost its member.
                         return f"HTTP {response.status}"
                     return _NO_GATEWAY if response.status == 404 else ""
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 return f"no answer within {SLOW_ATTEMPT_S:g} s"
             except (aiohttp.ClientError, OSError) as error:
                 return visible(str(error) or type(error).__name__, TEXT_CHARS_MAX)
@@ -288,7 +288,7 @@ class Gateway:
             url = self._urls[member]
             try:
                 answer = await self._post(url, "maintenance/status", {}, self._attempt_s)
-            except (RefusedError, aiohttp.ClientError, OSError, asyncio.TimeoutError) as error:
+            except (TimeoutError, RefusedError, aiohttp.ClientError, OSError) as error:
                 return isinstance(error, RefusedError) and "permission denied" in str(error)
             header = _header(answer)
             leads = answer.get("leader", "") == header.get("member_id")
@@ -407,7 +407,7 @@ class Gateway:
         began, timeout_s = loop.time(), min(left_s, wait_s)
         try:
             answer = await self._post(url, path, body, timeout_s)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             self._waits_s[url, path] = min(2 * wait_s, SLOW_ATTEMPT_S)
             if wait_s >= SLOW_ATTEMPT_S:  # After a restore, etcd never answers a newer token.
                 self._token = None

@@ -36,7 +36,7 @@ class Place:
     def key(self, *parts: bytes) -> bytes:
         return b"/".join((b"/" + self.prefix.encode(), *parts))
 
-    def of_shard(self, shard: int) -> "Place":
+    def of_shard(self, shard: int) -> Place:
         """Return the place of a shard's records."""
         return self if self.shards == 1 else replace(self, prefix=f"{self.prefix}/shard/{shard}")
 
@@ -173,7 +173,7 @@ class EtcdCredentials:
 
     async def fresh_password(self, timeout_s: float) -> str:
         """Read the file in a thread, because its disk may hang. Then the last value applies."""
-        with contextlib.suppress(asyncio.TimeoutError, OSError):
+        with contextlib.suppress(OSError):
             timeout_s = READ_S if self._password else timeout_s
             return await asyncio.wait_for(self._reading.run(self.password), timeout_s)
         if not self._password:

@@ -15,7 +15,7 @@ import itertools
 import math
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -58,7 +58,6 @@ records, so that an older server refuses to start instead of overlooking a recor
 """
 
 _Operation = dict[str, Any]
-T = TypeVar("T")
 
 
 class EtcdStore:
@@ -329,7 +328,7 @@ class EtcdStore:
     def _read(self, request: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
         return self._await(self._gateway.call("kv/range", request, timeout_s))
 
-    def _await(self, call: Coroutine[Any, Any, T]) -> T:
+    def _await[T](self, call: Coroutine[Any, Any, T]) -> T:
         """Run a call in the event loop and wait for it. Every call has its own deadline."""
         return asyncio.run_coroutine_threadsafe(call, self._loop).result()
 

@@ -36,27 +36,17 @@ _ERRNOS: dict[int, Cause] = {
 }
 
 _CODES: dict[int, Cause] = {
-    3: "access",  # SQLITE_PERM
-    5: "busy",  # SQLITE_BUSY
-    6: "busy",  # SQLITE_LOCKED
-    8: "access",  # SQLITE_READONLY
-    10: "io",  # SQLITE_IOERR
-    11: "corrupt",  # SQLITE_CORRUPT
-    13: "full",  # SQLITE_FULL
-    14: "access",  # SQLITE_CANTOPEN
-    26: "corrupt",  # SQLITE_NOTADB
+    sqlite3.SQLITE_PERM: "access",
+    sqlite3.SQLITE_BUSY: "busy",
+    sqlite3.SQLITE_LOCKED: "busy",
+    sqlite3.SQLITE_READONLY: "access",
+    sqlite3.SQLITE_IOERR: "io",
+    sqlite3.SQLITE_CORRUPT: "corrupt",
+    sqlite3.SQLITE_FULL: "full",
+    sqlite3.SQLITE_CANTOPEN: "access",
+    sqlite3.SQLITE_NOTADB: "corrupt",
 }
 
-_WORDS: tuple[tuple[str, Cause], ...] = (
-    ("is full", "full"),
-    ("disk i/o", "io"),
-    ("malformed", "corrupt"),
-    ("not a database", "corrupt"),
-    ("locked", "busy"),
-    ("readonly", "access"),
-    ("unable to open", "access"),
-)
-"""SQLite's error messages, for Python 3.10, which does not expose the error code."""
 
 _ADVICE: dict[Cause, str] = {
     "full": "make room and try again; a running server does that by itself",
@@ -97,12 +87,9 @@ def lost(path: str, what: str) -> StorageError:
 
 
 def _of_sqlite(error: sqlite3.Error) -> Cause:
-    code = getattr(error, "sqlite_errorcode", None)
-    if isinstance(code, int):
-        # Other codes mean that a statement does not fit the tables, so the tables are damaged.
-        return _CODES.get(code & 0xFF, "corrupt")
-    text = str(error).lower()
-    return next((cause for words, cause in _WORDS if words in text), "corrupt")
+    # Other codes mean that a statement does not fit the tables, so the tables are damaged. The same
+    # goes for an error without a code, which Python raises for a text that it cannot decode.
+    return _CODES.get(getattr(error, "sqlite_errorcode", 0) & 0xFF, "corrupt")
 
 
 def _no_room(path: str) -> bool:

@@ -122,7 +122,7 @@ def _exists(path: str) -> bool:
     """Unlike `os.path.lexists`, this does not take a forbidden folder for an empty one."""
     try:
         os.lstat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except OSError as error:
         raise files.translate(error, path, "repair it") from None

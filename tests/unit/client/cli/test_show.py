@@ -20,12 +20,14 @@ POLICY = msg.Policy(min_nodes=2, max_nodes=4)
 
 def run(**more: Any) -> msg.RunStatus:
     fields: dict[str, Any] = {"run": "llama", "phase": "live", "fence": msg.Fence(7, 3)}
-    return msg.RunStatus(**(fields | {"policy": POLICY, "reason": "3 of 4 joined"} | more))
+    fields |= {"policy": POLICY, "reason": "3 of 4 joined"}
+    return msg.RunStatus(**fields | more)
 
 
 def member(name: str, rank: int | None = None, **more: Any) -> msg.MemberStatus:
     fields: dict[str, Any] = {"node_id": f"{name}-1", "name": name, "group_rank": rank}
-    return msg.MemberStatus(**({"state": "participant"} | fields | more))
+    fields["state"] = "participant"
+    return msg.MemberStatus(**fields | more)
 
 
 def document(

@@ -64,7 +64,7 @@ sys.exit(os.waitstatus_to_exitcode(status))
 """
 
 
-def start(code: str, address: str, **environment: str) -> "subprocess.Popen[str]":
+def start(code: str, address: str, **environment: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-W", "ignore", "-c", PRELUDE + code, address],
         stdin=subprocess.PIPE,

@@ -35,8 +35,6 @@ class Environment(UserDict[str, str]):
 def rank_0_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
     """Start a server, with a private environment and temporary folder."""
     pytest.importorskip("torch")
-    # As from torch 2.8 on, one call of `shutdown()` ends the handler, whichever torch is installed.
-    monkeypatch.setattr("rdzv.torch.handler.AGENT_SHUTS_DOWN_FIRST", False)
     clean = {name: value for name, value in os.environ.items() if not name.startswith("RDZV_")}
     monkeypatch.setattr(os, "environ", Environment(clean))
     with FakeServer() as running, tempfile.TemporaryDirectory() as folder:
@@ -50,7 +48,7 @@ def with_master(ask: Join, fence: Fence) -> Joined:
     return replace(joined(fence), master=ask.address, master_reason="it is rank 0")
 
 
-def create(server: FakeServer, local_addr: str | None = None, **config: Any) -> "RdzvHandler":
+def create(server: FakeServer, local_addr: str | None = None, **config: Any) -> RdzvHandler:
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
     from rdzv.torch.plugin import create_handler

@@ -278,7 +278,7 @@ def test_anything_else_is_a_network_error_of_torch(bench: Bench, error: errors.R
             call()
 
 
-def calls(store: "AgentStore") -> list[Callable[[], object]]:
+def calls(store: AgentStore) -> list[Callable[[], object]]:
     """Everything an agent may call."""
     return [
         lambda: store.get("a"),

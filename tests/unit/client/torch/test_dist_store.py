@@ -55,14 +55,14 @@ def calls() -> LabCalls:
     return LabCalls(node)
 
 
-def make(calls: LabCalls, **more: Any) -> "RdzvStore":
+def make(calls: LabCalls, **more: Any) -> RdzvStore:
     from rdzv.torch.dist_store import RdzvStore
 
     return RdzvStore(Kv(cast(Calls, calls), calls.node.live_fence()), **more)
 
 
 @pytest.fixture
-def store(calls: LabCalls) -> "Iterator[RdzvStore]":
+def store(calls: LabCalls) -> Iterator[RdzvStore]:
     made = make(calls)
     yield made
     made.close()
@@ -125,7 +125,7 @@ def test_random_operations_come_out_as_with_a_tcp_store(
 
 
 @pytest.mark.parametrize("wrapped", [False, True], ids=["from Python", "through C++"])
-def test_counters_and_keys(store: "RdzvStore", wrapped: bool) -> None:
+def test_counters_and_keys(store: RdzvStore, wrapped: bool) -> None:
     from torch.distributed import PrefixStore
 
     one: Any = PrefixStore("p", store) if wrapped else store
@@ -138,7 +138,7 @@ def test_counters_and_keys(store: "RdzvStore", wrapped: bool) -> None:
     assert one.num_keys() == 0
 
 
-def test_keys_are_isolated_and_listed_by_name(calls: LabCalls, store: "RdzvStore") -> None:
+def test_keys_are_isolated_and_listed_by_name(calls: LabCalls, store: RdzvStore) -> None:
     calls.node.set("torchelastic/x")
     other = make(calls, prefix="mine/")
     other.set("y", "1")
@@ -149,7 +149,7 @@ def test_keys_are_isolated_and_listed_by_name(calls: LabCalls, store: "RdzvStore
     other.close()
 
 
-def test_an_empty_key_list_sends_no_request(calls: LabCalls, store: "RdzvStore") -> None:
+def test_an_empty_key_list_sends_no_request(calls: LabCalls, store: RdzvStore) -> None:
     assert store.check([])
     store.wait([])
     assert store.multi_get([]) == []
@@ -157,9 +157,7 @@ def test_an_empty_key_list_sends_no_request(calls: LabCalls, store: "RdzvStore")
     assert calls.asked == []
 
 
-def test_long_key_lists_are_split_into_several_requests(
-    calls: LabCalls, store: "RdzvStore"
-) -> None:
+def test_long_key_lists_are_split_into_several_requests(calls: LabCalls, store: RdzvStore) -> None:
     keys = [str(i) for i in range(limits.KEYS_PER_REQUEST_MAX + 3)]
     store.multi_set(keys, keys)
     assert len(calls.asked) == 2
@@ -169,7 +167,7 @@ def test_long_key_lists_are_split_into_several_requests(
 
 
 def test_a_multi_set_of_large_values_is_sent_in_parts_that_fit(
-    calls: LabCalls, store: "RdzvStore"
+    calls: LabCalls, store: RdzvStore
 ) -> None:
     from rdzv.torch.dist_store import PART_BYTES
 
@@ -181,7 +179,7 @@ def test_a_multi_set_of_large_values_is_sent_in_parts_that_fit(
     assert store.get("4") == values[4]
 
 
-def test_keys_and_values_of_unequal_number_are_refused(store: "RdzvStore") -> None:
+def test_keys_and_values_of_unequal_number_are_refused(store: RdzvStore) -> None:
     with pytest.raises(ValueError, match="2 keys and 1 values"):
         store.multi_set(["a", "b"], ["1"])
 
@@ -190,7 +188,7 @@ def test_keys_and_values_of_unequal_number_are_refused(store: "RdzvStore") -> No
 
 
 def test_a_timeout_set_through_cpp_applies_to_the_next_wait(
-    calls: LabCalls, store: "RdzvStore"
+    calls: LabCalls, store: RdzvStore
 ) -> None:
     from torch.distributed import DistStoreError, PrefixStore
 
@@ -202,7 +200,7 @@ def test_a_timeout_set_through_cpp_applies_to_the_next_wait(
     assert 7 <= calls.node.lab.now - began < 9
 
 
-def test_a_timeout_of_zero_fails_at_once(calls: LabCalls, store: "RdzvStore") -> None:
+def test_a_timeout_of_zero_fails_at_once(calls: LabCalls, store: RdzvStore) -> None:
     from torch.distributed import DistStoreError
 
     began = calls.node.lab.now
@@ -211,7 +209,7 @@ def test_a_timeout_of_zero_fails_at_once(calls: LabCalls, store: "RdzvStore") ->
     assert calls.node.lab.now == began
 
 
-def test_the_end_of_the_generation_is_a_network_error(calls: LabCalls, store: "RdzvStore") -> None:
+def test_the_end_of_the_generation_is_a_network_error(calls: LabCalls, store: RdzvStore) -> None:
     from torch.distributed import DistNetworkError
 
     store.set("a", "1")
@@ -222,7 +220,7 @@ def test_the_end_of_the_generation_is_a_network_error(calls: LabCalls, store: "R
 
 @pytest.mark.parametrize("failure", [ConnectionLost("gone"), RequestTimeout("no answer")])
 def test_a_server_that_is_gone_is_a_network_error(
-    calls: LabCalls, store: "RdzvStore", failure: RdzvError
+    calls: LabCalls, store: RdzvStore, failure: RdzvError
 ) -> None:
     from torch.distributed import DistNetworkError
 
@@ -231,7 +229,7 @@ def test_a_server_that_is_gone_is_a_network_error(
         store.check(["a"])
 
 
-def test_a_refusal_is_a_store_error_with_the_reason(store: "RdzvStore") -> None:
+def test_a_refusal_is_a_store_error_with_the_reason(store: RdzvStore) -> None:
     from torch.distributed import DistStoreError
 
     store.set("a", "word")
@@ -249,8 +247,6 @@ def test_a_store_that_only_cpp_holds_keeps_its_methods(calls: LabCalls) -> None:
     gc.collect()
     wrapped.set("a", "1")
     assert wrapped.get("a") == b"1"
-    if not hasattr(wrapped, "clone"):  # torch 2.6
-        return
     copy = wrapped.clone()
     gc.collect()
     assert copy.get("a") == b"1"
@@ -266,7 +262,7 @@ def test_a_closed_store_is_released(calls: LabCalls) -> None:
     assert gone() is None
 
 
-def test_a_clone_has_a_timeout_of_its_own(store: "RdzvStore") -> None:
+def test_a_clone_has_a_timeout_of_its_own(store: RdzvStore) -> None:
     store.set_timeout(SHORT)
     copy = store.clone()
     assert copy.timeout == SHORT

@@ -37,14 +37,14 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
 
 
 @pytest.fixture
-def handler(server: FakeServer) -> Iterator["RdzvHandler"]:
+def handler(server: FakeServer) -> Iterator[RdzvHandler]:
     made = create(server)
     yield made
     made.shutdown()
 
 
 def test_a_rendezvous_gives_rank_world_store_and_master(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, handler: RdzvHandler
 ) -> None:
     info = handler.next_rendezvous()
     assert (info.rank, info.world_size) == (0, 2)
@@ -57,9 +57,7 @@ def test_a_rendezvous_gives_rank_world_store_and_master(
     assert info.bootstrap_store_info.master_port == address.port
 
 
-def test_another_rank_gets_the_address_of_rank_0(
-    server: FakeServer, handler: "RdzvHandler"
-) -> None:
+def test_another_rank_gets_the_address_of_rank_0(server: FakeServer, handler: RdzvHandler) -> None:
     def as_rank_1(ask: msg.Join) -> msg.Joined:
         return replace(joined(rank=1), master=msg.Address(host="10.0.0.1", port=4321))
 
@@ -70,7 +68,7 @@ def test_another_rank_gets_the_address_of_rank_0(
 
 
 def test_elastic_workers_get_their_next_world_while_the_log_is_blocked(
-    handler: "RdzvHandler", caplog: pytest.LogCaptureFixture
+    handler: RdzvHandler, caplog: pytest.LogCaptureFixture
 ) -> None:
     handler.next_rendezvous()
     caplog.set_level(logging.INFO, "rdzv")
@@ -80,7 +78,7 @@ def test_elastic_workers_get_their_next_world_while_the_log_is_blocked(
     until(lambda: "workers' store" in caplog.text, PATIENCE_S, "the lines are written")
 
 
-def test_the_handler_reports_its_backend_and_run_id(handler: "RdzvHandler") -> None:
+def test_the_handler_reports_its_backend_and_run_id(handler: RdzvHandler) -> None:
     assert handler.get_backend() == "rdzv"
     assert handler.get_run_id() == "llama"
     assert handler.use_agent_store is False
@@ -95,7 +93,7 @@ def test_a_local_address_that_was_given_is_passed_on_as_it_is(server: FakeServer
 
 
 def test_every_generation_has_a_port_of_its_own_and_the_old_one_is_freed(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, handler: RdzvHandler
 ) -> None:
     first = handler.next_rendezvous().bootstrap_store_info.master_port
     with pytest.raises(OSError):
@@ -170,7 +168,7 @@ def test_the_endpoint_may_come_from_the_environment(server: FakeServer) -> None:
     ],
 )
 def test_a_refusal_is_a_torch_error_with_our_message(
-    server: FakeServer, handler: "RdzvHandler", code: ErrorCode, kind: str
+    server: FakeServer, handler: RdzvHandler, code: ErrorCode, kind: str
 ) -> None:
     from torch.distributed.elastic import rendezvous
 
@@ -219,7 +217,7 @@ def test_a_spare_of_the_same_launch_succeeds_if_the_run_finished_without_it(
 
 @pytest.mark.parametrize("code", list(ErrorCode))
 def test_no_refusal_lets_an_agent_succeed_without_having_run(
-    server: FakeServer, handler: "RdzvHandler", code: ErrorCode
+    server: FakeServer, handler: RdzvHandler, code: ErrorCode
 ) -> None:
     from torch.distributed.elastic.rendezvous import RendezvousGracefulExitError
 
@@ -233,7 +231,7 @@ def test_no_refusal_lets_an_agent_succeed_without_having_run(
 
 
 def test_a_node_that_ran_and_lost_its_place_succeeds_with_the_run(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, handler: RdzvHandler
 ) -> None:
     handler.next_rendezvous()
     server.on(msg.Join, own_launch_finished)
@@ -243,7 +241,7 @@ def test_a_node_that_ran_and_lost_its_place_succeeds_with_the_run(
 
 
 def test_the_waiting_count_is_kept_current_by_pushes(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, handler: RdzvHandler
 ) -> None:
     handler.next_rendezvous()
     assert handler.num_nodes_waiting() == 0
@@ -267,7 +265,7 @@ def test_losing_the_server_permanently_makes_the_agent_rendezvous_again(
 
 
 def test_sigterm_in_the_rendezvous_leaves_and_then_ends_the_process(
-    server: FakeServer, handler: "RdzvHandler", monkeypatch: pytest.MonkeyPatch
+    server: FakeServer, handler: RdzvHandler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from rdzv.torch.handler import Terminated
 
@@ -286,7 +284,7 @@ def test_sigterm_in_the_rendezvous_leaves_and_then_ends_the_process(
 
 
 def test_another_signal_in_the_rendezvous_leaves_too(
-    server: FakeServer, handler: "RdzvHandler", monkeypatch: pytest.MonkeyPatch
+    server: FakeServer, handler: RdzvHandler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """torch turns signals into exceptions once it has installed its handlers."""
     signal_in_join(monkeypatch, server, signal.SIGINT)
@@ -295,7 +293,7 @@ def test_another_signal_in_the_rendezvous_leaves_too(
     assert {leave.kind for leave in server.all(msg.Leave)} == {"drained"}
 
 
-def test_the_run_can_be_closed_for_everybody(server: FakeServer, handler: "RdzvHandler") -> None:
+def test_the_run_can_be_closed_for_everybody(server: FakeServer, handler: RdzvHandler) -> None:
     handler.next_rendezvous()
     handler.set_closed()
     assert server.wait_for(msg.CloseRun).run == "llama"
@@ -352,7 +350,7 @@ def test_a_token_file_that_cannot_be_used_is_a_value_error_at_once(
 
 
 def test_a_node_that_lost_its_place_to_another_launch_fails(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, handler: RdzvHandler
 ) -> None:
     from torch.distributed.elastic.rendezvous import RendezvousError
 
@@ -364,7 +362,7 @@ def test_a_node_that_lost_its_place_to_another_launch_fails(
 
 
 def test_the_report_of_success_waits_as_long_as_spares_wait_for_the_server(
-    handler: "RdzvHandler", monkeypatch: pytest.MonkeyPatch
+    handler: RdzvHandler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from rdzv.engine.calls import Calls
     from rdzv.torch.agent_store import NUM_MEMBERS
@@ -382,7 +380,7 @@ def test_the_report_of_success_waits_as_long_as_spares_wait_for_the_server(
 
 @pytest.mark.parametrize("has_trained", [False, True])
 def test_a_newcomer_has_taken_part_only_if_it_got_the_state(
-    handler: "RdzvHandler", has_trained: bool
+    handler: RdzvHandler, has_trained: bool
 ) -> None:
     handler._client.connect()
     handler._publish(handler._node.join(), Workers({}, 1, 2))

@@ -28,19 +28,13 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
 
 
 @pytest.fixture
-def agent_shuts_down_first(monkeypatch: pytest.MonkeyPatch, server: FakeServer) -> None:
-    """The behaviour up to torch 2.7."""
-    monkeypatch.setattr("rdzv.torch.handler.AGENT_SHUTS_DOWN_FIRST", True)
-
-
-@pytest.fixture
-def handler(server: FakeServer) -> Iterator["RdzvHandler"]:
+def handler(server: FakeServer) -> Iterator[RdzvHandler]:
     made = create(server)
     yield made
     made.shutdown()
 
 
-def test_workers_that_succeed_finish_the_node(server: FakeServer, handler: "RdzvHandler") -> None:
+def test_workers_that_succeed_finish_the_node(server: FakeServer, handler: RdzvHandler) -> None:
     store = handler.next_rendezvous().store
     store.add("torchelastic/agent/terminal_state/num_members", 1)
     assert server.wait_for(Finished) == Finished(fence=FENCE)
@@ -49,7 +43,7 @@ def test_workers_that_succeed_finish_the_node(server: FakeServer, handler: "Rdzv
 
 
 def test_finishing_in_an_ended_generation_is_not_an_error(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, handler: RdzvHandler
 ) -> None:
     refused = Error(code=ErrorCode.STALE_GENERATION, message="7.1 is over")
     store = handler.next_rendezvous().store
@@ -80,7 +74,7 @@ def test_the_end_of_the_interpreter_is_the_last_chance_to_leave(
     assert handler.shutdown() is True
 
 
-def shut_down_in(handler: "RdzvHandler", error: BaseException | None) -> None:
+def shut_down_in(handler: RdzvHandler, error: BaseException | None) -> None:
     """Shut down as torch does, in a `finally` block while the exception propagates."""
     with suppress(BaseException):
         try:
@@ -100,7 +94,7 @@ def shut_down_in(handler: "RdzvHandler", error: BaseException | None) -> None:
     ],
 )
 def test_shutdown_reports_the_reason(
-    server: FakeServer, handler: "RdzvHandler", error: BaseException | None, leave: Leave
+    server: FakeServer, handler: RdzvHandler, error: BaseException | None, leave: Leave
 ) -> None:
     handler.next_rendezvous()
     shut_down_in(handler, error)
@@ -110,7 +104,7 @@ def test_shutdown_reports_the_reason(
 
 
 def test_shutdown_after_a_refused_restart_says_that_the_work_is_unfinished(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, handler: RdzvHandler
 ) -> None:
     from torch.distributed.elastic.rendezvous import RendezvousClosedError
 
@@ -122,7 +116,7 @@ def test_shutdown_after_a_refused_restart_says_that_the_work_is_unfinished(
 
 
 def test_shutdown_reports_which_worker_failed_and_how(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, handler: RdzvHandler
 ) -> None:
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
@@ -137,7 +131,7 @@ def test_shutdown_reports_which_worker_failed_and_how(
     [(True, -15, "drained"), (True, 143, "drained"), (True, 1, "failed"), (False, -15, "failed")],
 )
 def test_a_worker_that_dies_of_its_nodes_preemption_does_not_fail_the_job(
-    server: FakeServer, handler: "RdzvHandler", preempted: bool, exit_code: int, kind: str
+    server: FakeServer, handler: RdzvHandler, preempted: bool, exit_code: int, kind: str
 ) -> None:
     from torch.distributed.elastic.multiprocessing.api import SignalException
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
@@ -152,7 +146,7 @@ def test_a_worker_that_dies_of_its_nodes_preemption_does_not_fail_the_job(
 
 
 def test_a_signal_in_flight_is_not_a_worker_failure(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, handler: RdzvHandler
 ) -> None:
     from torch.distributed.elastic.multiprocessing.api import SignalException
 
@@ -161,43 +155,8 @@ def test_a_signal_in_flight_is_not_a_worker_failure(
     assert server.all(Leave) == [Leave(kind="drained", detail="SignalException")]
 
 
-@pytest.mark.usefixtures("agent_shuts_down_first")
-def test_an_agent_that_shuts_down_before_it_raises_is_asked_again_for_its_reason(
-    server: FakeServer, handler: "RdzvHandler"
-) -> None:
-    from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
-
-    failure = ProcessFailure(local_rank=0, pid=4711, exitcode=7, error_file="/dev/null")
-    handler.next_rendezvous()
-    for _ in range(2):  # when it stops the workers, and when it ends
-        assert handler.shutdown() is True
-    assert server.all(Leave) == [], "the reason is not known yet"
-    shut_down_in(handler, ChildFailedError("train.py", {3: failure}))
-    assert server.all(Leave) == [Leave(kind="failed", detail="worker rank 3", exit_code=7)]
-
-
-@pytest.mark.usefixtures("agent_shuts_down_first")
-def test_an_agent_that_shuts_down_before_it_raises_and_then_ends_has_failed(
-    server: FakeServer, handler: "RdzvHandler"
-) -> None:
-    handler.next_rendezvous()
-    handler.shutdown()
-    handler._at_exit()
-    assert server.all(Leave) == [Leave(kind="failed", detail="the agent ended")]
-
-
-@pytest.mark.usefixtures("agent_shuts_down_first")
-def test_an_agent_that_shuts_down_after_success_has_its_reason_already(
-    server: FakeServer, handler: "RdzvHandler"
-) -> None:
-    store = handler.next_rendezvous().store
-    store.add("torchelastic/agent/terminal_state/num_members", 1)
-    handler.shutdown()
-    assert server.all(Leave) == [Leave(kind="finished")]
-
-
 def test_the_exit_of_a_forked_child_is_not_reported(
-    server: FakeServer, handler: "RdzvHandler", monkeypatch: pytest.MonkeyPatch
+    server: FakeServer, handler: RdzvHandler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token_file = handler._export._path
     handler.next_rendezvous()

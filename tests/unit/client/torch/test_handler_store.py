@@ -25,7 +25,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
 
 
 @pytest.fixture
-def handler(server: FakeServer) -> Iterator["RdzvHandler"]:
+def handler(server: FakeServer) -> Iterator[RdzvHandler]:
     made = create(server, worker_store="server")
     yield made
     made.shutdown()
@@ -38,7 +38,7 @@ def with_store(port: int, fence: Fence = FENCE, rank: int = 1) -> Joined:
 
 
 def test_the_workers_find_their_store_where_this_node_finds_the_server(
-    server: FakeServer, handler: "RdzvHandler"
+    server: FakeServer, handler: RdzvHandler
 ) -> None:
     assert handler.use_agent_store is True
     info = handler.next_rendezvous()
@@ -47,7 +47,7 @@ def test_the_workers_find_their_store_where_this_node_finds_the_server(
     assert server.wait_for(Join).policy.worker_store == "server"
 
 
-def test_no_port_is_reserved_for_worker_0(server: FakeServer, handler: "RdzvHandler") -> None:
+def test_no_port_is_reserved_for_worker_0(server: FakeServer, handler: RdzvHandler) -> None:
     handler.next_rendezvous()
     address = server.wait_for(Join).address
     assert (address.host, address.port, address.explicit) == ("127.0.0.1", 0, False)
@@ -55,14 +55,14 @@ def test_no_port_is_reserved_for_worker_0(server: FakeServer, handler: "RdzvHand
     assert handler._node._next_port is None
 
 
-def test_each_generation_has_its_own_port(server: FakeServer, handler: "RdzvHandler") -> None:
+def test_each_generation_has_its_own_port(server: FakeServer, handler: RdzvHandler) -> None:
     handler.next_rendezvous()
     server.on(Join, lambda ask: with_store(40_002, Fence(FENCE.epoch, FENCE.generation + 1)))
     assert handler.next_rendezvous().bootstrap_store_info.master_port == 40_002
 
 
 def test_the_log_names_the_store_and_its_address(
-    handler: "RdzvHandler", caplog: pytest.LogCaptureFixture
+    handler: RdzvHandler, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO, logger="rdzv"):
         handler.next_rendezvous()
@@ -83,9 +83,7 @@ def test_the_log_names_the_store_of_worker_0(
     assert "workers' store: worker 0. MASTER_ADDR=10.9.9.9 MASTER_PORT=4321" in caplog.text
 
 
-def test_a_server_without_store_support_is_named(
-    server: FakeServer, handler: "RdzvHandler"
-) -> None:
+def test_a_server_without_store_support_is_named(server: FakeServer, handler: RdzvHandler) -> None:
     from torch.distributed.elastic.rendezvous.api import RendezvousStateError
 
     server.on(Join, lambda ask: with_store(0))

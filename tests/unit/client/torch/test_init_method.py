@@ -140,10 +140,3 @@ def test_current_generation_is_imported_lazily() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, check=False, env=environ
     )
     assert run.stdout.split() == ["None", "True"], run.stderr
-
-
-def test_a_name_the_package_does_not_have_is_an_attribute_error() -> None:
-    import rdzv.torch
-
-    with pytest.raises(AttributeError, match="has no attribute 'nothing'"):
-        _ = rdzv.torch.nothing

@@ -42,14 +42,14 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeServer]:
         yield running
 
 
-def make(server: FakeServer, more: str = "min=2") -> "ProcessNode":
+def make(server: FakeServer, more: str = "min=2") -> ProcessNode:
     from rdzv.torch.node import ProcessNode
 
     return ProcessNode(parse(f"rdzv://{server.address}/llama?{more}", {}))
 
 
 @pytest.fixture
-def node(server: FakeServer) -> Iterator["ProcessNode"]:
+def node(server: FakeServer) -> Iterator[ProcessNode]:
     made = make(server)
     yield made
     made.end("finished")
@@ -60,7 +60,7 @@ def as_rank_1(port: int) -> Joined:
 
 
 def test_rank_0_serves_the_store_on_the_port_it_named_and_others_are_its_clients(
-    server: FakeServer, node: "ProcessNode"
+    server: FakeServer, node: ProcessNode
 ) -> None:
     generation = node.rendezvous(TIMEOUT)
     assert (generation.rank, generation.world_size) == (0, 2)
@@ -75,7 +75,7 @@ def test_rank_0_serves_the_store_on_the_port_it_named_and_others_are_its_clients
     other.end("finished")
 
 
-def test_a_node_that_has_ended_serves_no_store(server: FakeServer, node: "ProcessNode") -> None:
+def test_a_node_that_has_ended_serves_no_store(server: FakeServer, node: ProcessNode) -> None:
     node.rendezvous(TIMEOUT)
     node.end("finished")
     with pytest.raises(ConnectionRefusedError):
@@ -122,7 +122,7 @@ def test_a_server_without_store_support_is_an_error(server: FakeServer) -> None:
 
 
 def test_the_rank_of_each_process_is_reported_to_the_server(
-    server: FakeServer, node: "ProcessNode"
+    server: FakeServer, node: ProcessNode
 ) -> None:
     import os
 
@@ -132,7 +132,7 @@ def test_the_rank_of_each_process_is_reported_to_the_server(
 
 
 def test_a_second_rendezvous_is_a_rejoin_with_a_fresh_store(
-    server: FakeServer, node: "ProcessNode"
+    server: FakeServer, node: ProcessNode
 ) -> None:
     node.rendezvous(TIMEOUT)
     first = node.store
@@ -188,7 +188,7 @@ def test_a_local_address_that_was_given_is_passed_on_as_it_is(server: FakeServer
     node.end("finished")
 
 
-def test_it_leaves_once_and_never_raises(server: FakeServer, node: "ProcessNode") -> None:
+def test_it_leaves_once_and_never_raises(server: FakeServer, node: ProcessNode) -> None:
     node.rendezvous(TIMEOUT)
     server.on(Leave, lambda ask: Error(code=ErrorCode.INTERNAL, message="no"))
     node.end("failed", "RuntimeError: x", 3)
@@ -198,7 +198,7 @@ def test_it_leaves_once_and_never_raises(server: FakeServer, node: "ProcessNode"
 
 
 def test_a_finish_waits_for_a_server_that_is_away(
-    server: FakeServer, node: "ProcessNode", monkeypatch: pytest.MonkeyPatch
+    server: FakeServer, node: ProcessNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rdzv.torch.node.LEAVE_S", 0.0)
     node.rendezvous(TIMEOUT)
@@ -242,7 +242,7 @@ def test_the_way_a_process_ends_is_reported_as_far_as_it_can_be_known(
             assert why_it_ends() == why, "a multiprocessing child, while the error propagates"
 
 
-def test_the_generation_has_the_assigned_fence(server: FakeServer, node: "ProcessNode") -> None:
+def test_the_generation_has_the_assigned_fence(server: FakeServer, node: ProcessNode) -> None:
     assert node.rendezvous(TIMEOUT).fence == FENCE
 
 

@@ -12,7 +12,7 @@ from rdzv.torch import plugin
 from rdzv_proto import __version__
 
 
-def python(code: str, *path: Path) -> "subprocess.CompletedProcess[str]":
+def python(code: str, *path: Path) -> subprocess.CompletedProcess[str]:
     """Run code in a process of its own, with folders first on its path."""
     folders = [*map(str, path), *filter(None, sys.path)]
     environ = os.environ | {"PYTHONPATH": os.pathsep.join(folders)}

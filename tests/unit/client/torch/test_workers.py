@@ -17,7 +17,7 @@ FENCE = "7.1"
 
 
 @contextmanager
-def child(**environ: str) -> "Iterator[subprocess.Popen[bytes]]":
+def child(**environ: str) -> Iterator[subprocess.Popen[bytes]]:
     process = subprocess.Popen(
         [sys.executable, "-c", "input()"], stdin=subprocess.PIPE, env=os.environ | environ
     )

@@ -89,7 +89,7 @@ class Tenant:
         node.ask(msg.NcclPut(**which, rank=0, index=0, id=unique_id(number)))
         self.lab.advance(0.01)
 
-    def do(self, action: "Action", index: int) -> None:
+    def do(self, action: Action, index: int) -> None:
         node = self.nodes[index]
         if node.wire.closed and node.welcome is not None:
             node.resume()

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import itertools
-from typing import Any, TypeVar
+from typing import Any
 
 from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
@@ -11,8 +11,6 @@ from rdzv_proto.auth import EVERYTHING, Token, Transcript
 from rdzv_proto.framing import PREAMBLE, FrameBuffer
 from rdzv_server.net.server import Server
 from tests.unit.server.net.waiting import PATIENCE_S
-
-M = TypeVar("M", bound=msg.Message)
 
 MASTER = Token(EVERYTHING, b"m" * 32)
 
@@ -89,19 +87,19 @@ class Peer:
         frame = await self.next_frame()
         return None if frame is None else frame[1]
 
-    async def expect(self, kind: type[M]) -> M:
+    async def expect[M: msg.Message](self, kind: type[M]) -> M:
         message: object = await self.next()
         assert isinstance(message, kind), message
         return message
 
-    async def until(self, kind: type[M]) -> M:
+    async def until[M: msg.Message](self, kind: type[M]) -> M:
         """Skip to the next message of a kind."""
         message: object
         while not isinstance(message := await self.next(), kind):
             assert message is not None, f"the stream ended before a {kind.__name__}"
         return message
 
-    async def ask(self, request: msg.Message, kind: type[M]) -> M:
+    async def ask[M: msg.Message](self, request: msg.Message, kind: type[M]) -> M:
         self.send(request)
         return await self.expect(kind)
 

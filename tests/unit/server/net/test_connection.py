@@ -19,7 +19,7 @@ from rdzv_server.net.pacing import NO_RUN
 from rdzv_server.net.stream import CLOSED_MS
 from rdzv_server.storage.base import StorageError, Stored
 from tests.unit.server.net.conftest import Logged, Serve
-from tests.unit.server.net.peers import MASTER, M, Peer, Rig, hello_of, join_of, prove
+from tests.unit.server.net.peers import MASTER, Peer, Rig, hello_of, join_of, prove
 from tests.unit.server.net.waiting import until
 
 UNKNOWN = Token(EVERYTHING, b"w" * 32)
@@ -41,7 +41,7 @@ async def begin(rig: Rig, hello: msg.AnyRequest = NODE) -> tuple[Peer, bytes, by
     return peer, frame[LENGTH_BYTES:], challenge.challenge
 
 
-async def enter(
+async def enter[M: msg.Message](
     rig: Rig, kind: type[M], hello: msg.AnyRequest = NODE, token: Token = MASTER
 ) -> tuple[Peer, M]:
     """Send a hello and its proof, and expect an answer of this kind."""

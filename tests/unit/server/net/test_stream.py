@@ -263,7 +263,7 @@ class Taker(FrameStream):
     def is_read(self) -> bool:
         return self.transport.reading
 
-    def greeted_in(self, run: str) -> "Taker":
+    def greeted_in(self, run: str) -> Taker:
         self._bucket = TokenBucket(self._pace.now())
         self.share = self._pace.share(run)
         return self

@@ -84,7 +84,7 @@ class Holder:
         self.peer, self._incoming, self._outgoing = peer, ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname="127.0.0.1")
 
-    async def shake(self) -> "Holder":
+    async def shake(self) -> Holder:
         while True:
             with contextlib.suppress(ssl.SSLWantReadError):
                 self.tls.do_handshake()
@@ -366,7 +366,7 @@ async def test_a_costly_chain_does_not_make_a_stranger_known(
     monkeypatch.setattr("rdzv_server.net.tls_transport.DISTRUST_S", 0)
     verifiers, started = Verifiers(), list[asyncio.Future[None]]()
 
-    def verify() -> "asyncio.Future[None]":
+    def verify() -> asyncio.Future[None]:
         started.append(asyncio.get_running_loop().create_future())
         return started[-1]
 
@@ -379,7 +379,7 @@ async def test_a_costly_chain_does_not_make_a_stranger_known(
 async def test_addresses_take_turns_at_the_threads_and_closed_connections_leave_the_line() -> None:
     verifiers, started = Verifiers(), dict[str, asyncio.Future[None]]()
 
-    def verify(name: str) -> "asyncio.Future[None]":
+    def verify(name: str) -> asyncio.Future[None]:
         return started.setdefault(name, asyncio.get_running_loop().create_future())
 
     names = [f"{host}/{number}" for host in range(VERIFIERS + 2) for number in range(2)]

@@ -1,7 +1,7 @@
 """What the nodes of a generation tell each other, and what all of them conclude from it."""
 
 import zlib
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -11,8 +11,6 @@ from rdzv.torch.inprocess.patience import PROGRESS_STEPS
 from rdzv.torch.workers import Workers
 from rdzv_proto import bounds
 from rdzv_proto.messages import Released
-
-T = TypeVar("T")
 
 PAUSE_KEY = "rdzv/elastic/pause"
 """A node that wants to leave sets this key of the generation. All nodes wait for it."""
@@ -94,5 +92,5 @@ def names_of(names: list[str]) -> str:
     return ", ".join(names[:NAMED_MAX]) + more
 
 
-def payloads(meeting: Released, kind: type[T]) -> list[T]:
+def payloads[T](meeting: Released, kind: type[T]) -> list[T]:
     return [msgspec.msgpack.decode(payload or b"", type=kind) for payload in meeting.payloads]

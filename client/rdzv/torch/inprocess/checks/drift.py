@@ -13,7 +13,7 @@ import numbers
 import os
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -26,7 +26,6 @@ from rdzv.torch.inprocess.state.storage import first_values, is_readable
 
 log = logging.getLogger("rdzv")
 
-T = TypeVar("T")
 
 COMPARED_STEP = 2
 """The first step of a world may still have the rates that came with the state."""
@@ -199,7 +198,7 @@ def _collectives() -> int:
         return 0
 
 
-def _ask_store(ask: Callable[[dist.Store], T]) -> T | None:
+def _ask_store[T](ask: Callable[[dist.Store], T]) -> T | None:
     """Return None if the store does not answer. Its node may have finished or died."""
     store, answers = c10d._get_default_store(), list[T]()
 

@@ -7,15 +7,13 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch._dynamo.eval_frame import skip_code
 from torch.distributed.algorithms.join import Join
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
-
-T = TypeVar("T")
 
 AROUND_DDP: list[Callable[[Module, bool], contextlib.AbstractContextManager[object]]] = []
 """Each gets the model and `find_unused_parameters`. The constructor runs inside what it returns."""
@@ -113,7 +111,7 @@ def _watch_errors(owner: object, name: str) -> None:
 
 
 @contextlib.contextmanager
-def watching(watchers: list[T], watcher: T) -> Iterator[None]:
+def watching[T](watchers: list[T], watcher: T) -> Iterator[None]:
     watchers.append(watcher)
     try:
         yield

@@ -5,15 +5,13 @@ The ranks refer to them by their positions in two lists, as an optimizer's state
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Container
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch.nn import Module
 
 from rdzv.torch.inprocess.state.packing import is_sharded
 from rdzv.torch.inprocess.state.state_dicts import pairs
-
-T = TypeVar("T")
 
 _FIRST_CHILDREN = WeakKeyDictionary[Module, str]()
 """A script may pass the same model to `world.restore` again, after its loop has changed it."""
@@ -46,7 +44,7 @@ def paths_and_children(models: list[Module]) -> WeakKeyDictionary[Module, tuple[
     return found
 
 
-class NamedList(Generic[T]):
+class NamedList[T]:
     """Changes a list of `items` in place. `find` lists those that the models have now."""
 
     def __init__(self, what: str, items: list[T], find: Callable[[], list[tuple[str, T]]]) -> None:

@@ -103,7 +103,7 @@ def _uncast(loaded: Any, sent: Any) -> Any:
     if isinstance(loaded, dict) and isinstance(sent, dict):
         loaded.update({key: _uncast(loaded[key], sent[key]) for key in loaded.keys() & sent.keys()})
     elif type(loaded) in (list, tuple) and type(sent) is type(loaded) and len(sent) == len(loaded):
-        return type(loaded)(map(_uncast, loaded, sent))
+        return type(loaded)(map(_uncast, loaded, sent, strict=False))
     return sent if isinstance(sent, str) else loaded  # torch also takes a text for a list.
 
 

@@ -59,19 +59,17 @@ def _obstacle(backend: str) -> str:
     if "nccl" in names and _nccl_means_nccl2():
         return (
             f"`nccl` means nccl2 in this torch {torch.__version__}, and elastic() cannot safely "
-            "abort that. Use torch 2.7 to 2.14, without TORCH_DIST_USE_NCCL2"
+            "abort that. Use torch 2.15 with TORCH_DIST_USE_NCCL2=0"
         )
     if unknown := names - {"gloo", "nccl"}:
         return f"elastic() cannot safely abort the backend {unknown.pop()}"
-    if "nccl" in names and not hasattr(dist.ProcessGroupNCCL, "get_error"):
-        return f"torch {torch.__version__} does not report NCCL errors"
     if not inspect.isbuiltin(threading.get_ident):
         return "elastic() needs real threads, and gevent or eventlet has replaced them"
     return ""
 
 
 def _nccl_means_nccl2() -> bool:
-    """torch 2.14 added a second implementation, and 2.16 has no other."""
+    """It is the default of torch 2.15, and 2.16 has no other implementation."""
     with contextlib.suppress(AttributeError, KeyError):
         dist.Backend._ensure_backend_registered("nccl")
         return "nccl2" in dist.Backend._plugins["NCCL"].creator_fn.__name__

@@ -300,7 +300,7 @@ class TrainingState:
     def _capture_anew(self, parts: Parts) -> Capture:
         try:
             return parts.capture()
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             if self.version == TORN and not self._rebuilt:  # The last world ended during `load`.
                 raise StateLostError from None
             raise

@@ -113,7 +113,6 @@ class Gap:
                 c10d._world.pg_group_ranks[group] = ranks
                 if group.group_name not in c10d._world.pg_names.values():
                     c10d._register_process_group(group.group_name, group)  # A mesh has only names.
-                    c10d._world.tags_to_pg[f"ptd:{group.group_name}"] = [group]  # In torch 2.6.
             yield
         except dist.DistError as error:
             raise ValueError(

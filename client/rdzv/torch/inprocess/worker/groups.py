@@ -1,7 +1,6 @@
 """Creates each world's process group, and frees a worker that is stuck in an old one."""
 
 import atexit
-import builtins
 import contextlib
 import ctypes
 import inspect
@@ -16,7 +15,6 @@ import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -54,11 +52,6 @@ a connection, where nothing can interrupt it.
 WATCH_S = 0.05
 """How often to look for NCCL errors. torch's watchdog notes them every 0.1 s but raises nothing."""
 
-FREEING_CAN_DEADLOCK = torch.__version__ < (2, 13)
-"""In torch 2.6, gloo's destructor holds the GIL and waits for a thread that may need it to free the
-last collective's tensors. 2.13 is the oldest version that we know to be safe.
-"""
-
 REAPER = "rdzv-reaper"
 
 REAP_S = 3.0
@@ -83,10 +76,6 @@ _GLOO = re.compile(f"{_GLOO_SOURCE.pattern}|pair closure|failed to pass monitore
 _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 
-_ERROR_GROUP: Any = getattr(builtins, "BaseExceptionGroup", ())
-"""Python 3.10 has none."""
-
-
 def is_collective_error(error: BaseException | None, *, wrapped: bool = True) -> bool:
     """Return True if an exception, or its cause, comes from the communication between ranks."""
     if error is None:
@@ -95,7 +84,7 @@ def is_collective_error(error: BaseException | None, *, wrapped: bool = True) ->
     from_gloo = isinstance(error, RuntimeError) and _GLOO.search(str(error))
     if from_gloo or isinstance(error, dist.DistError | WorldEnded | _PEER_IS_GONE):
         return True
-    inner = error.exceptions if isinstance(error, _ERROR_GROUP) else ()  # As from a TaskGroup.
+    inner = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     if inner and all(is_collective_error(one, wrapped=wrapped) for one in inner):
         return True
     return (
@@ -196,8 +185,6 @@ def _destroy_group() -> None:
     if dist.is_initialized():
         if dist.get_world_size() > 1:
             refuse_saves()
-        if FREEING_CAN_DEADLOCK:
-            _keep_forever(list(c10d._world.pg_map))
         dist.destroy_process_group()
 
 
@@ -228,8 +215,6 @@ class Groups:
         atexit.register(_keep_forever, self._retired)
         self._earlier = 0
         """This many of the retired groups, at the front, belong to earlier worlds."""
-        self._held: list[dist.ProcessGroup] = []
-        atexit.register(_keep_forever, self._held)
         atexit.register(_await_reapers)
         self._refused: dict[str, object] = {}
         """The collectives of `ProcessGroup` that are replaced until the old world is closed."""
@@ -250,11 +235,9 @@ class Groups:
         if dist.is_initialized():
             self._touch()
             self._first_store = dist.PrefixStore("rdzv", c10d._get_default_store())
-            self._hold()
             dist.destroy_process_group()
         self._init(dist.HashStore(), 0, 1)
         rehearse()
-        self._hold()
         dist.destroy_process_group()
 
     def open(self, stay: Stay) -> bool:
@@ -302,9 +285,6 @@ class Groups:
             if self._nccl:
                 torch.cuda.synchronize(self._device)
             elif dist.is_initialized():
-                self._retired += [one for one in self._held if one not in self._retired]
-                self._held.clear()
-                self._hold()
                 self.gap.begin()
                 dist.destroy_process_group()
         c10d._world.group_count = 0  # A failed init has counted, and all ranks need the same name.
@@ -343,11 +323,6 @@ class Groups:
         """Wait for the watcher, which ends with the link."""
         self._watcher.join(CONNECT_S)
         self._allow_collectives()  # A `finally` block may need them to save.
-
-    def _hold(self) -> None:
-        """Keep the current groups until the next world has ended, when their threads are idle."""
-        if FREEING_CAN_DEADLOCK and not self._nccl:
-            self._held += c10d._world.pg_map
 
     def _connect(self, stay: Stay) -> bool:
         if self._nccl:

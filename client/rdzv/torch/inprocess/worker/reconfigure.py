@@ -57,7 +57,7 @@ class _CurrentStore(dist.Store):
     def wait(self, *args: Any) -> None:
         self.target.wait(*args)
 
-    def clone(self) -> "_CurrentStore":
+    def clone(self) -> _CurrentStore:
         return self
 
 

@@ -1,7 +1,7 @@
 """What the script gets for each world."""
 
 import logging
-from typing import Any
+from typing import Any, Self
 
 import torch.distributed as dist
 
@@ -56,7 +56,7 @@ class World:
         """
         self._trainer.leave(arguments.instance(reason, str, "reason") or "no reason was given")
 
-    def __enter__(self) -> "World":
+    def __enter__(self) -> Self:
         self._entered += 1
         if self._entered == 2:
             log.warning(

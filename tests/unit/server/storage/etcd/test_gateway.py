@@ -261,7 +261,7 @@ async def test_a_slow_sign_in_or_write_gets_more_time(
 ) -> None:
     async def post(url: str, path: str, body: object, timeout_s: float) -> dict[str, str]:
         if path == slow and timeout_s < 3:
-            raise asyncio.TimeoutError
+            raise TimeoutError
         return {"token": "t"}
 
     async with members(1, with_password(tmp_path)) as (_, gateway):
@@ -278,7 +278,7 @@ async def test_a_token_that_etcd_never_answers_is_replaced(
         if path.endswith("authenticate"):
             return {"token": next(tokens)}
         if gateway._token != "new":
-            raise asyncio.TimeoutError
+            raise TimeoutError
         return {"ok": "yes"}
 
     async with members(1, with_password(tmp_path)) as (_, gateway):
@@ -390,7 +390,7 @@ async def test_an_attempt_that_is_cut_short_does_not_hide_the_cause(
     errors = iter([module.RefusedError(14, "no leader")])
 
     async def post(*_: object) -> None:
-        raise next(errors, asyncio.TimeoutError())
+        raise next(errors, TimeoutError())
 
     async with members(1) as (_, gateway):
         monkeypatch.setattr(gateway, "_post", post)

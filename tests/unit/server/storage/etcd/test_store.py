@@ -8,7 +8,7 @@ import os
 import random
 from collections.abc import Callable, Mapping
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest.mock import Mock
 
 import msgspec
@@ -26,7 +26,6 @@ from tests.lab import some
 from tests.unit.server.storage.etcd.fake import FakeGateway, Row
 
 PLACE = Place(("h:1",), "p")
-T = TypeVar("T")
 
 
 class Cluster:
@@ -52,7 +51,7 @@ class Cluster:
         return store, await off(store.load)
 
 
-async def off(call: Callable[..., T], *arguments: Any) -> T:
+async def off[T](call: Callable[..., T], *arguments: Any) -> T:
     """Commit from a thread, as the server does."""
     return await asyncio.to_thread(call, *arguments)
 

@@ -168,31 +168,31 @@ def test_os_errors_are_classified(number: int, cause: Cause, tmp_path: Path) -> 
     assert ("mount it for writing" in str(error)) == (number == errno.EROFS)
 
 
+def failure(code: int) -> sqlite3.Error:
+    error = sqlite3.OperationalError("some text")
+    error.sqlite_errorcode = code
+    return error
+
+
 @pytest.mark.parametrize(
-    ("text", "cause"),
+    ("error", "cause"),
     [
-        ("database or disk is full", "full"),
-        ("disk I/O error", "io"),
-        ("database disk image is malformed", "corrupt"),
-        ("malformed database schema (x)", "corrupt"),
-        ("file is not a database", "corrupt"),
-        ("database is locked", "busy"),
-        ("attempt to write a readonly database", "access"),
-        ("unable to open database file", "access"),
-        ("no such table: records", "corrupt"),
+        (failure(sqlite3.SQLITE_FULL), "full"),
+        (failure(sqlite3.SQLITE_IOERR), "io"),
+        (failure(sqlite3.SQLITE_IOERR_FSYNC), "io"),
+        (failure(sqlite3.SQLITE_CORRUPT), "corrupt"),
+        (failure(sqlite3.SQLITE_NOTADB), "corrupt"),
+        (failure(sqlite3.SQLITE_BUSY), "busy"),
+        (failure(sqlite3.SQLITE_READONLY), "access"),
+        (failure(sqlite3.SQLITE_CANTOPEN), "access"),
+        (failure(sqlite3.SQLITE_ERROR), "corrupt"),
+        (sqlite3.OperationalError("Could not decode to UTF-8"), "corrupt"),
     ],
 )
-def test_sqlite_errors_are_classified_even_without_a_code(
-    text: str, cause: Cause, tmp_path: Path
+def test_sqlite_errors_are_classified_by_their_code(
+    error: sqlite3.Error, cause: Cause, tmp_path: Path
 ) -> None:
-    error = files.translate(sqlite3.OperationalError(text), str(tmp_path / "a.db"), "read it")
-    assert error.cause == cause
-
-
-def test_a_sqlite_error_code_overrides_the_message(tmp_path: Path) -> None:
-    error = sqlite3.OperationalError("something else")
-    vars(error)["sqlite_errorcode"] = 13 | 256  # as Python 3.11 and later set it
-    assert files.translate(error, str(tmp_path / "a.db"), "write it").cause == "full"
+    assert files.translate(error, str(tmp_path / "a.db"), "read it").cause == cause
 
 
 def test_an_io_error_on_a_full_disk_counts_as_full(
@@ -202,7 +202,7 @@ def test_an_io_error_on_a_full_disk_counts_as_full(
         f_bavail = 0
 
     monkeypatch.setattr("os.statvfs", lambda _: Nothing())
-    error = files.translate(sqlite3.OperationalError("disk I/O error"), str(tmp_path / "a"), "open")
+    error = files.translate(failure(sqlite3.SQLITE_IOERR), str(tmp_path / "a"), "open")
     assert error.cause == "full"
 
 
@@ -214,7 +214,7 @@ def test_a_disk_that_still_counts_free_blocks_may_be_full(
 ) -> None:
     for call in ("os.pwrite", "os.ftruncate"):
         monkeypatch.setattr(call, Mock(side_effect=OSError(number, os.strerror(number))))
-    error = files.translate(sqlite3.OperationalError("disk I/O error"), str(tmp_path / "a"), "open")
+    error = files.translate(failure(sqlite3.SQLITE_IOERR), str(tmp_path / "a"), "open")
     assert error.cause == cause
     assert not list(tmp_path.iterdir())
     Lock(Files(tmp_path / "a")).release()

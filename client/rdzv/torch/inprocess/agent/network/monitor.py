@@ -6,7 +6,6 @@ import math
 import socket
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -33,8 +32,6 @@ from rdzv.torch.inprocess.patience import CHECK_S
 from rdzv.torch.node import Node
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Error, MemberPage, Members, Released
-
-T = TypeVar("T", PingTarget, Result)
 
 Wait = Callable[[Callable[[], object], float], object]
 """Waits until a condition holds, or for so many seconds."""
@@ -231,7 +228,9 @@ class NetworkMonitor:
                 return int(self._listener.getsockname()[1])
         return 0
 
-    def _gather(self, generation: Generation, name: Meeting, own: T) -> list[T] | None:
+    def _gather[T: (PingTarget, Result)](
+        self, generation: Generation, name: Meeting, own: T
+    ) -> list[T] | None:
         if self._must_stop(generation):
             return None
         meeting = self._server.meet(generation, name, own, MEETING_S)

@@ -41,7 +41,7 @@ class PingTarget(NamedTuple):
     needs_restart: bool = False
     """New workers would get around its fault. These would keep all other nodes out for good."""
 
-    def at_store(self) -> "PingTarget":
+    def at_store(self) -> PingTarget:
         return self._replace(host=self.store_host, port=self.port if self.store_host else 0)
 
 

@@ -123,7 +123,7 @@ def _look_up(names: set[str], sleep: Callable[[float], None]) -> dict[str, _Look
 def _is_address(host: str) -> bool:
     try:
         _address(host, 0)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     return True
 

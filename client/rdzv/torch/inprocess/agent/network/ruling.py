@@ -56,7 +56,7 @@ class Findings(NamedTuple):
     master: str
     """The generation's MASTER_ADDR."""
 
-    def unrefuted(self) -> "Findings":
+    def unrefuted(self) -> Findings:
         """A firewall may stop only the pings. So after a world that connected, only MTUs count."""
         if not all(one.has_connected for one in self.targets):
             return self

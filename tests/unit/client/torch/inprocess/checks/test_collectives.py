@@ -7,7 +7,6 @@ import pytest
 import torch
 import torch._dynamo  # A dispatch mode would import it, which sets a variable.
 import torch.distributed as dist
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from rdzv.torch.inprocess.checks.collectives import refuse_collectives
 from rdzv.torch.inprocess.state.parts import Parts
@@ -59,7 +58,6 @@ def test_a_state_may_compute_and_ask_for_its_rank() -> None:
     refuse_collectives(Parts([Counter(lambda: int(torch.ones(2).sum()) + dist.get_rank())]))
 
 
-@pytest.mark.skipif(not hasattr(TorchDispatchMode, "ignore_compile_internals"), reason="old torch")
 def test_a_state_may_call_compiled_code() -> None:
     double = torch.compile(lambda one: 2 * one, backend="eager", fullgraph=True)
     counter = Counter(lambda: 0)

@@ -95,7 +95,9 @@ def test_s39_a_newcomer_has_its_tensors_in_the_same_order_and_layout(
     match_build(new, build_of(new), build_of(running), rebuilt=passed_again)
     new.load_weights(sent)
     assert bucket(new_model) == bucket(model)
-    assert all(map(is_equal, new.capture().weights[:-1], running.capture().weights[:-1]))
+    assert all(
+        map(is_equal, new.capture().weights[:-1], running.capture().weights[:-1], strict=False)
+    )
 
 
 @pytest.mark.parametrize("has_gradients", [False, True])
@@ -152,7 +154,7 @@ def test_a_rank_with_its_own_cache_needs_no_weights() -> None:
     model, parts = build()
     before = parts.capture().compared()
     model.register_buffer("table", torch.ones(2), persistent=False)
-    assert all(map(is_equal, parts.capture().compared(), before))
+    assert all(map(is_equal, parts.capture().compared(), before, strict=False))
 
 
 @pytest.mark.parametrize("with_gradients", [False, True])

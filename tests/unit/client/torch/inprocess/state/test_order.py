@@ -51,7 +51,7 @@ def assert_follows(new: Parts, running: Parts) -> None:
     for parts in (new, running):
         step(parts)
     assert list(new.modules[0].state_dict()) == list(running.modules[0].state_dict())
-    assert all(map(is_equal, new.capture().weights, running.capture().weights))
+    assert all(map(is_equal, new.capture().weights, running.capture().weights, strict=False))
 
 
 @settings(max_examples=36)

@@ -14,8 +14,7 @@ def test_nccl2_is_refused_under_the_name_of_nccl_too(
     connect = pytest.importorskip("rdzv.torch.inprocess.worker.connect")
     plugin = SimpleNamespace(creator_fn=SimpleNamespace(__name__="_create_nccl2_process_group"))
     registry = SimpleNamespace(_plugins={}, _ensure_backend_registered=lambda _: None)
-    nccl = SimpleNamespace(get_error=None)
-    monkeypatch.setattr(connect, "dist", SimpleNamespace(Backend=registry, ProcessGroupNCCL=nccl))
+    monkeypatch.setattr(connect, "dist", SimpleNamespace(Backend=registry))
     assert not connect._obstacle(backend)
     registry._plugins["NCCL"] = plugin
     assert "`nccl` means nccl2" in connect._obstacle(backend)

@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import inspect
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -21,7 +20,6 @@ from tests.unit.client.torch.inprocess.alone import init_alone
 
 pytestmark = [
     pytest.mark.torch,
-    pytest.mark.filterwarnings("ignore:TypedStorage is deprecated"),  # torch 2.6 uses it.
 ]
 
 
@@ -56,7 +54,6 @@ def test_the_next_world_can_save(gap: Gap, tmp_path: Path) -> None:
     assert (tmp_path / ".metadata").exists()
 
 
-@pytest.mark.skipif("no_dist" not in inspect.signature(dcp.save).parameters, reason="old torch")
 @pytest.mark.filterwarnings("ignore:.*save in a single process")
 def test_no_dist_counts_only_once_the_worker_has_a_group_for_good(gap: Gap, tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match="would lack the other ranks") as refusal:
@@ -95,7 +92,6 @@ def test_the_gap_begins_at_once_if_the_script_has_destroyed_its_group(
 
 
 @pytest.mark.filterwarnings("ignore:.*save in a single process")
-@pytest.mark.skipif("no_dist" not in inspect.signature(dcp.save).parameters, reason="torch 2.6")
 @pytest.mark.parametrize("ending", ["completion", "a loss", "Ctrl-C"])
 def test_the_wait_for_the_end_without_a_group_allows_only_a_lone_save_in_the_background(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ending: str

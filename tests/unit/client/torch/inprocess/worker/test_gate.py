@@ -310,7 +310,7 @@ def test_an_inner_optimizer_whose_state_nobody_sends_is_named(
 
     one.gate.guard(Parts((one.model, sam := Sam())))
     for _ in range(2):
-        sum(weight.sum() for weight in one.model.parameters()).backward()
+        torch.stack([weight.sum() for weight in one.model.parameters()]).sum().backward()
         sam.step()
     is_named = "this SGD updates the model, but was not passed" in caplog.text
     assert is_named is (bool(momentum) and not shares_state)

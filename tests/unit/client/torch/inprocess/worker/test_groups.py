@@ -1,6 +1,5 @@
 """What ends with a world: some errors, and the checkpoints that are being written."""
 
-import builtins
 import contextlib
 import socket
 import threading
@@ -38,12 +37,11 @@ def test_the_loss_of_a_peer_is_told_from_a_mistake_of_the_script() -> None:
     assert is_collective_error(RuntimeError("Ranks 1 failed to pass monitoredBarrier in 9 ms"))
     broken = errors.BarrierBroken("rank 1 is gone")
     assert is_collective_error(broken)
-    if group := getattr(builtins, "ExceptionGroup", None):
-        assert is_collective_error(group("tasks", [broken]))
-        mixed = group("tasks", [broken, KeyError()])
-        assert not is_collective_error(mixed)
-        mixed.__context__ = broken
-        assert is_collective_error(mixed)
+    assert is_collective_error(ExceptionGroup("tasks", [broken]))
+    mixed = ExceptionGroup("tasks", [broken, KeyError()])
+    assert not is_collective_error(mixed)
+    mixed.__context__ = broken
+    assert is_collective_error(mixed)
     assert not is_collective_error(errors.BarrierMismatch("the members differ"))
     assert not is_collective_error(RuntimeError("out of memory"))
 
