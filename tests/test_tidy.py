@@ -21,8 +21,9 @@ TABLES = {"proto/rdzv_proto/messages.py", "proto/rdzv_proto/errors.py"}
 """Data, not code: one class per message, one row per error."""
 
 AT_THE_ROOT = {
-    ".ci", ".gitignore", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "Makefile",
-    "README.md", "SECURITY.md", "client", "deploy", "docs", "proto", "pyproject.toml", "server", "tests",
+    ".ci", ".gitignore", ".python-version", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md",
+    "LICENSE", "Makefile", "README.md", "SECURITY.md", "client", "deploy", "docs", "proto",
+    "pyproject.toml", "server", "tests",
 }  # fmt: skip
 
 

@@ -15,7 +15,7 @@ REFERENCE = Path(__file__).with_name("reference.c")
 _TCPSTORE = """
 import os, sys
 import torch.distributed as dist
-store = dist.TCPStore("127.0.0.1", 0, None, True, wait_for_workers=False, use_libuv=True)
+store = dist.TCPStore("127.0.0.1", 0, None, True, wait_for_workers=False)
 print(store.port, flush=True)
 sys.stdin.read()
 """

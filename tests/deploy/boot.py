@@ -11,7 +11,6 @@ from pathlib import Path
 
 from tests.deploy import ROOT, TOKEN, UNIT, run
 from tests.deploy.debian import (
-    VERSION_LINE,
     CheckError,
     debian,
     do,
@@ -41,10 +40,9 @@ ExecStopPost=/bin/systemctl --no-block poweroff
 
 def install(tree: Path, folder: Path) -> None:
     """Install rdzv and its dependencies from wheels into /opt/rdzv."""
-    python = do("chroot", tree, "python3", "-c", VERSION_LINE)
     inside = tree / "wheels"
     shutil.rmtree(inside, ignore_errors=True)
-    shutil.copytree(wheels(folder, python), inside)
+    shutil.copytree(wheels(folder), inside)
     do(
         sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "-c", CONSTRAINTS,
         "--wheel-dir", inside, ROOT,

@@ -14,12 +14,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.deploy import run, tool
-from tests.deploy.lock import BUILD, RUN
+from tests.deploy.lock import BUILD, PYTHON, RUN
 
-PYTHON = "python3,python3-venv,python3-pip,python-is-python3,ca-certificates"
-"""These packages match the contents of the official Python image."""
-
-VERSION_LINE = "import sys; print('%d.%d' % sys.version_info[:2])"
+PYTHON_FOLDER = Path(sys.base_prefix)
+"""Debian's own Python is too old. This one is copied to /usr/local, as in the official image."""
 
 
 class CheckError(Exception):
@@ -55,22 +53,25 @@ def debian(target: Path, *packages: str) -> None:
     lines = Path("/etc/os-release").read_text().splitlines()
     release = dict(line.split("=", 1) for line in lines if "=" in line)
     listed = (Path("/etc/apt/sources.list.d/debian.sources"), Path("/etc/apt/sources.list"))
+    included = ",".join(("ca-certificates", *packages))
     part = target.with_name(f"part-{target.name}")  # a partial build must not be reused
     do(
-        "mmdebstrap", "--quiet", "--variant=minbase", f"--include={','.join((PYTHON, *packages))}",
+        "mmdebstrap", "--quiet", "--variant=minbase", f"--include={included}",
+        f"--customize-hook=sync-in {PYTHON_FOLDER} /usr/local",
+        """--customize-hook=sed -i '1c#!/usr/local/bin/python3' "$1/usr/local/bin/pip" """,
         release["VERSION_CODENAME"], part, *(path for path in listed if path.exists()),
     )  # fmt: skip
     part.rename(target)
     print(f"{target.name}: made in {since(start)}", flush=True)
 
 
-def wheels(folder: Path, python: str) -> Path:
-    """Download the locked wheels for a Python version, and return their folder."""
+def wheels(folder: Path) -> Path:
+    """Download the locked wheels, and return their folder."""
     target = folder / "wheels"
     shutil.rmtree(target, ignore_errors=True)
     do(
         sys.executable, "-m", "pip", "download", "--quiet", "--dest", target, "--require-hashes",
-        "--only-binary=:all:", "--python-version", python, "-r", RUN, "-r", BUILD,
+        "--only-binary=:all:", "--python-version", PYTHON, "-r", RUN, "-r", BUILD,
     )  # fmt: skip
     return target
 
@@ -82,6 +83,8 @@ def play(name: str, check: Callable[[Path], None], needs: dict[str, str]) -> int
     given: Path | None = parser.parse_args().folder
     if os.geteuid() != 0:
         parser.error("needs root")
+    if Path("/usr") == PYTHON_FOLDER:
+        parser.error("needs a Python that has a folder of its own, such as one from conda-forge")
     if lacking := sorted({package for word, package in needs.items() if tool(word) is None}):
         parser.error(f"apt-get install --no-install-recommends {' '.join(lacking)}")
     folder = given or Path(tempfile.mkdtemp(prefix="rdzv-deploy-"))

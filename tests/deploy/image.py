@@ -15,7 +15,7 @@ import trustme
 
 from rdzv_proto import PORT_DEFAULT, __version__
 from tests.deploy import DEPLOY, DOCKERFILE, ROOT, command, run
-from tests.deploy.debian import VERSION_LINE, debian, do, hold, play, since, wheels
+from tests.deploy.debian import debian, do, hold, play, since, wheels
 from tests.kit.wait import until
 
 NEEDS = {
@@ -86,9 +86,8 @@ def build(folder: Path, made: Engine) -> None:
     do(*made.buildah, "add", "--quiet", base, folder / "base.tar", "/")
     path = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
     do(*made.buildah, "config", "--env", path, base)
-    python = do(*made.buildah, "run", "--isolation", "chroot", base, "python", "-c", VERSION_LINE)
     do(*made.buildah, "commit", "--quiet", base, "localhost/base")
-    have = wheels(folder, python)
+    have = wheels(folder)
     start = time.monotonic()
     do(
         *made.buildah, "bud", "--isolation", "chroot", "--format", "docker", "--no-cache",
@@ -102,10 +101,7 @@ def build(folder: Path, made: Engine) -> None:
         int(do(*made.podman, "image", "inspect", "--format", "{{.Size}}", name)) / 1e6
         for name in ("localhost/rdzv", "localhost/base")
     )
-    print(
-        f"image: Python {python}, built in {took}, {size:.0f} MB: "
-        f"base {of_base:.0f} MB + {size - of_base:.0f} MB"
-    )
+    print(f"image: built in {took}, {size:.0f} MB: base {of_base:.0f} MB + {size - of_base:.0f} MB")
 
 
 def check(folder: Path) -> None:

@@ -39,7 +39,8 @@ def _announce(number: int) -> None:
         program.terminate()
     if not (child := os.fork()):
         os._exit(signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL)
-    report("loader", program=program.returncode, child=os.waitpid(child, 0)[1])
+    status = os.waitpid(child, 0)[1]
+    report("loader", program=program.returncode, child=status, parent=os.getppid())
 
 
 def trains(**_: object) -> None:

@@ -20,7 +20,7 @@ def add(job: Job, role: str, **environment: str) -> Agent:
     )
 
 
-@pytest.mark.parametrize("start", ["fork", "spawn"])
+@pytest.mark.parametrize("start", ["fork", "spawn", "forkserver"])
 def test_a_sigterm_to_all_processes_lets_all_ranks_save_the_same_step(
     cluster: Cluster, start: str
 ) -> None:
@@ -29,7 +29,7 @@ def test_a_sigterm_to_all_processes_lets_all_ranks_save_the_same_step(
     job.trains(nodes)
     loaders = [node.last("loader") for node in nodes]
     for node, loader in zip(nodes, loaders, strict=True):
-        for pid in (loader["pid"], node.last("step")["pid"], node.pid):
+        for pid in {loader["pid"], loader["parent"], node.last("step")["pid"], node.pid}:
             kill(pid, signal.SIGTERM)
     for node in nodes:
         node.error()

@@ -15,7 +15,7 @@ PINNED_BYTES_MAX = 256 << 20
 POSTPONED_BYTES_MAX = 2 << 20
 """A connection is read this far ahead to find its heartbeats. The largest request is smaller."""
 
-REQUEST_BYTES = 160
+REQUEST_BYTES = 176
 """The memory that a waiting request takes beside its body."""
 
 

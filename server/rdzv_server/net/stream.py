@@ -63,6 +63,9 @@ CLOSED_MS = 10_000
 keep that memory and a store's port while the peer stays without reading, outside all quotas.
 """
 
+_NOTSENT_LOWAT: int = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""conda-forge builds Python with headers that lack this name. The number is that of Linux."""
+
 _DELIVERED = slice(192, 196)
 """The place of `tcpi_delivered` in Linux's `struct tcp_info`, which only ever grows at its end."""
 
@@ -129,8 +132,8 @@ class Stream(Abortable):
         sock = transport.get_extra_info("socket")
         if sock is not None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            with contextlib.suppress(OSError, AttributeError):  # Some sandboxes lack the option.
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES)
+            with contextlib.suppress(OSError):  # Some sandboxes lack the option.
+                sock.setsockopt(socket.IPPROTO_TCP, _NOTSENT_LOWAT, KERNEL_UNSENT_BYTES)
         self.peer_host = host_of(transport.get_extra_info("peername"))
         self.local_host = host_of(transport.get_extra_info("sockname"))
         self.peer = shown(transport.get_extra_info("peername"))

@@ -584,12 +584,13 @@ async def test_a_session_resumes_on_a_hanging_disk_and_hears_nothing_that_is_not
 @pytest.mark.parametrize("lost", [False, True], ids=["new", "its session is lost"])
 async def test_a_new_client_learns_why_nothing_can_be_stored(starts: Starts, lost: bool) -> None:
     rig = await starts.start()
-    node, new = await rig.node("a"), await rig.connect()
+    welcome = await (await rig.connect()).hello("a")
     starts.kept.error = StorageError("no space left", "full")
-    node.send(msg.KvSet(key="k", value=b"v"))
+    rig.skip(welcome.lease_ms / 1000 + 1)
     await until(lambda: bool(rig.server.tables.read_only))
+    new = await rig.connect()
     new.writer.write(PREAMBLE)
-    resume = msg.Resume(rig.server.tables.identity.epoch, 999, bytes(16)) if lost else None
+    resume = msg.Resume(welcome.epoch, welcome.session, welcome.token) if lost else None
     new.send(msg.HelloNode(run="r", node_id="b", name="b", incarnation=bytes(16), resume=resume))
     refusal = await new.next()
     starts.kept.error = None

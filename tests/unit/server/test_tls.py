@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 import trustme
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -131,7 +132,6 @@ def test_t4_a_connection_keeps_its_digest_after_a_reload(files: Files) -> None:
     [
         ({"identities": ("node-3", "node-3.example")}, ("node-3", "node-3.example")),
         ({"identities": ("10.0.0.3",)}, ("10.0.0.3",)),
-        ({"identities": (), "common_name": "node-3"}, ("node-3",)),
         ({"identities": ("node-3",), "common_name": "other"}, ("node-3",)),
         ({"identities": ("someone@example.org",), "common_name": "node-3"}, ("node-3",)),
     ],
@@ -147,6 +147,17 @@ def test_t4_a_clients_names_are_those_of_its_certificate(
     server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, files.ca_path)
     _, far = shake(server.context, client_context(files, client))
     assert tls.peer_names(far) == names
+
+
+def test_t4_a_certificate_without_other_names_has_its_common_name(
+    files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, files.ca_path)
+    # trustme always adds the list of names, so put a harmless extension in its place.
+    monkeypatch.setattr(x509, "SubjectAlternativeName", lambda _: x509.InhibitAnyPolicy(0))
+    client = files.ca.issue_cert(common_name="node-3")
+    _, far = shake(server.context, client_context(files, client))
+    assert tls.peer_names(far) == ("node-3",)
 
 
 def test_t4_without_a_client_ca_clients_have_no_names(files: Files) -> None:

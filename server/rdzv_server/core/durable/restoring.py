@@ -86,7 +86,7 @@ def _known_key(raw: bytes) -> Key:
         raise UnreadableError(f"record {raw[:64]!r} has an invalid name") from None
     if not key or key[0] not in KINDS:
         raise UnknownKindError(f"record {key!r} is of an unknown kind")
-    if (len(key) == 1) != (key[0] == "meta") or not all(isinstance(p, str | int) for p in key):
+    if (len(key) == 1) != (key[0] == "meta") or not {str, int}.issuperset(map(type, key)):
         raise UnreadableError(f"record {raw[:64]!r} has an invalid name")
     return key
 

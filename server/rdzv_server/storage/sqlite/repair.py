@@ -149,6 +149,9 @@ class _Salvage:
             self._connection = schema.connect_without_room(paths)
         except READ_ERRORS:
             self._connection = sqlite3.connect(":memory:")  # every query will fail
+
+    def read(self) -> None:
+        """Read all rows, by whichever way still leads to them."""
         with suppress(*READ_ERRORS):
             # With this, SQLite accepts a file that is shorter than its header claims.
             self._fetch("PRAGMA writable_schema = ON")
@@ -261,6 +264,7 @@ def _recover(paths: Files, layout: Schema) -> tuple[Records, RepairReport]:
         if error.cause != "corrupt":
             raise
     with closing(_Salvage(paths)) as found:
+        found.read()
         if found.shortfall() != 0 or _lost_commits(found.meta, acked) != 0:
             try:
                 report.snapshot = _fill_gaps(found, paths.snapshot, acked)

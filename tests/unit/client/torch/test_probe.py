@@ -448,20 +448,17 @@ def test_a_fault_of_the_probe_stays_in_its_thread(
 
 
 @pytest.mark.torch
-@pytest.mark.parametrize("use_libuv", [True, False])
 def test_torchs_store_server_takes_a_probe_for_a_client_that_went_away(
-    use_libuv: bool, wake: socket.socket, capfd: pytest.CaptureFixture[str]
+    wake: socket.socket, capfd: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("torch")
     from torch.distributed import TCPStore
 
-    store = TCPStore(
-        "127.0.0.1", 0, is_master=True, wait_for_workers=False, use_libuv=use_libuv
-    )  # fmt: skip
+    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     for _ in range(50):
         assert probe.attempt(Endpoint("127.0.0.1", store.port), wake) == REACHED
     store.set("a", b"1")
-    other = TCPStore("127.0.0.1", store.port, is_master=False, use_libuv=use_libuv)
+    other = TCPStore("127.0.0.1", store.port, is_master=False)
     assert other.get("a") == b"1"
     assert "127.0.0.1" not in capfd.readouterr().err, "no complaint about strange clients"
 

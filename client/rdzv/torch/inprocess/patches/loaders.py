@@ -18,6 +18,8 @@ from torch.multiprocessing import get_sharing_strategy
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as Batches
 
+from rdzv.torch.inprocess.patches.fork_server import protect_fork_server
+
 STOP = signal.SIGVTALRM
 """Takes the place of the SIGTERM with which a worker ends its own loader. No scheduler sends it."""
 
@@ -45,6 +47,7 @@ class _Protected:
 
 def protect_loaders(is_leaving: Callable[[], bool]) -> None:
     """Let the loaders that start from now on ignore SIGTERM."""
+    protect_fork_server()
     start = Batches.__init__
 
     @functools.wraps(start)

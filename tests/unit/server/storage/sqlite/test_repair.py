@@ -576,6 +576,7 @@ def test_a_page_that_sqlite_cannot_get_is_damage_only_if_there_is_memory(
 
 def test_the_search_ends_although_a_known_key_cannot_be_found_in_the_index(data: Path) -> None:
     with closing(repair._Salvage(files.Files(data / NAME))) as found:
+        found.read()
         errors = [sqlite3.DatabaseError] * 10_000
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(found, "_fetch", Mock(side_effect=errors))  # After those, it stops us.
@@ -585,6 +586,7 @@ def test_the_search_ends_although_a_known_key_cannot_be_found_in_the_index(data:
 
 def test_the_scan_ends_although_all_row_ids_lead_to_one_earlier_row(data: Path) -> None:
     with closing(repair._Salvage(files.Files(data / NAME))) as found:
+        found.read()
         first = found._fetch(repair._TABLE, 0)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(found, "_fetch", Mock(side_effect=[first] * 1_000))

@@ -101,13 +101,18 @@ def test_s39_a_newcomer_follows_a_layer_that_was_loaded_with_assign(trained: boo
     assert forms == {(torch.bfloat16, trained)}
 
 
+def trace(model: Any) -> Any:
+    """torch 2.16 has made this private."""
+    return torch.jit._trace.trace(model, torch.ones(1))
+
+
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_s39_a_traced_model_cannot_follow_and_is_refused() -> None:
     def traced(names: str) -> Parts:
         model = nn.Sequential()
         for name in names:
             model.add_module(name, nn.Linear(1, 1))
-        return parts_of(torch.jit.trace(model, torch.ones(1)))
+        return parts_of(trace(model))
 
     match(traced("ab"), traced("ab"))
     traced("ab").load_weights(traced("ab").capture().weights)
@@ -120,7 +125,7 @@ def test_s39_a_traced_layer_with_its_weights_in_another_order_is_refused() -> No
     """An ordinary layer would be sorted, but TorchScript's tables cannot be."""
     plain, pruned = nn.Linear(1, 1), nn.Linear(1, 1)
     prune.remove(prune.identity(pruned, "weight"), "weight")
-    new, running = (parts_of(torch.jit.trace(one, torch.ones(1))) for one in (plain, pruned))
+    new, running = (parts_of(trace(one)) for one in (plain, pruned))
     with pytest.raises(ValueError, match=r"in the order \['weight', 'bias'\]"):
         match(new, running)
 

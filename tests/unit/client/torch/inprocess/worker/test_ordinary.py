@@ -107,8 +107,10 @@ def test_an_exit_inside_a_wrappers_step_names_a_remedy_that_works() -> None:
 
 
 LOADING = """
-import os, signal, sys, torch
+import multiprocessing, os, signal, sys, torch
 from rdzv.torch import elastic
+
+multiprocessing.set_start_method("fork")  # torch hears of a death only from its own children.
 
 def kill_the_loader(batches):
     (loader,) = batches._workers

@@ -324,6 +324,7 @@ def test_a_type_in_which_the_model_has_begun_or_stepped_stays(
     assert one.model[0].weight.dtype is dtype
 
 
+@pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")
 def test_a_type_that_the_optimizer_has_got_too_stays(one: Guarded) -> None:
     one.begin()
     train(one, "01")

@@ -1,0 +1,51 @@
+"""The fork server outlives a SIGTERM, and its children react to one as they would without rdzv."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.kit.processes import execute
+
+SCRIPT = """
+import multiprocessing, os, signal, sys, time
+from importlib import import_module
+
+MODULE = "rdzv.torch.inprocess.patches.fork_server"
+if "imports" in sys.argv:
+    import_module(MODULE)
+if "handles" in sys.argv:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+
+def child(pipe):
+    pipe.send(os.getppid())
+    while True:
+        time.sleep(0.01)
+
+def start():
+    near, far = multiprocessing.Pipe()
+    process = multiprocessing.Process(target=child, args=(far,), daemon=True)
+    process.start()
+    return process, near.recv()
+
+if __name__ == "__main__":
+    if "imports" not in sys.argv:
+        import_module(MODULE).protect_fork_server()
+    first, server = start()
+    os.kill(server, signal.SIGTERM)
+    second, same = start()
+    for process in (first, second):
+        process.terminate()
+        process.join()
+    print(server == same, first.exitcode, second.exitcode)
+"""
+
+
+@pytest.mark.parametrize("how", ["imports", "preloads"])
+@pytest.mark.parametrize(("handler", "code"), [("handles", 7), ("has none", -15)])
+def test_only_the_fork_server_ignores_sigterm(
+    tmp_path: Path, how: str, handler: str, code: int
+) -> None:
+    (script := tmp_path / "train.py").write_text(SCRIPT)
+    done = execute(sys.executable, str(script), how, handler)
+    assert done.stdout == f"True {code} {code}\n", done.stderr
