@@ -98,10 +98,11 @@ def test_a_main_process_reports_how_it_exits(cluster: Cluster) -> None:
 
 
 CHILDREN = """
-import signal, sys, torch.multiprocessing
+import os, signal, sys, torch.multiprocessing
 from rdzv.torch import init_method
 
 def child(index):
+    os.getppid = lambda: 1  # torch swallows it only if the parent has died.
     signal.signal(signal.SIGINT, [signal.default_int_handler, lambda *_: None][index])
     next(init_method.handler(f"rdzv://{sys.argv[1]}/child{index}?min=1"))
     signal.raise_signal(signal.SIGINT)

@@ -45,7 +45,7 @@ class ExitWatch:
     def watch_interrupts(self) -> None:
         """In a `multiprocessing` child, remember any KeyboardInterrupt from now on.
 
-        torch's `spawn` swallows it, and its children also get SIGINT when their parent dies.
+        The children of torch's `spawn` get SIGINT when their parent dies, and swallow it.
         """
         self._interrupted = False
         original = signal.getsignal(signal.SIGINT)

@@ -26,7 +26,8 @@ def _is_fork_server() -> bool:
 
 def _ignore_sigterm_from_first_fork() -> None:
     """The script may still set a handler until then. The children get that one."""
-    server, handlers = os.getpid(), []
+    server = os.getpid()
+    handlers: list[Any] = []
 
     def in_parent() -> None:
         if os.getpid() == server and not handlers:
