@@ -122,8 +122,10 @@ class Reconnect:
     @property
     def share_s(self) -> float:
         """A silent server must leave time for those behind it that have not been tried yet."""
-        if self._had_contact or self._failures >= self.servers - 1 or not self.timeout_s:
+        if self._had_contact or not self.timeout_s:
             return math.inf
+        if self._failures >= self.servers - 1:
+            return self.timeout_s  # Nothing else interrupts a TLS handshake.
         return self.timeout_s / 3  # Less would be too little for a healthy server far away.
 
     @property

@@ -10,11 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from rdzv import Client
 from rdzv.credentials import Credentials
 from rdzv.endpoint import Endpoint
 from rdzv.engine import tls, transport
 from rdzv.engine.engine import Engine
 from rdzv.engine.tls import CertificateError, ClientTls
+from rdzv.errors import ConnectionLost
 from rdzv.session import reconnect
 from rdzv.session.events import SessionState
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
@@ -275,6 +277,16 @@ def test_a_handshake_has_its_own_timeout(ca: Authority, monkeypatch: pytest.Monk
         to = Endpoint("127.0.0.1", listener.getsockname()[1])
         with pytest.raises(TimeoutError, match=r"no answer to the TLS handshake within 0\.05 s"):
             transport.connect(to, PATIENCE_S, ClientTls(Credentials(tls_ca=ca.file)))
+
+
+def test_a_first_handshake_ends_with_the_connect_timeout(ca: Authority) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        where = f"127.0.0.1:{frozen.getsockname()[1]}"
+        with (
+            Client(where, run="r", tls_ca=ca.file, connect_timeout_s=0.3) as client,
+            pytest.raises(ConnectionLost, match=r"TLS handshake within 0\.3 s"),
+        ):
+            client.connect()
 
 
 def test_a_refused_certificate_is_not_hidden_by_the_next_address(
