@@ -1,4 +1,4 @@
-"""The server side of torch's TCPStore protocol, for torch 2.2 to 2.14.
+"""The server side of torch's TCPStore protocol, for torch 2.2 to 2.16.
 
 All integers are little-endian. A request is one `op` byte and its fields. It has no length prefix,
 so only parsing finds its end. `Parser` accepts bytes in pieces of any size and checks each limit as

@@ -97,6 +97,38 @@ def test_a_main_process_reports_how_it_exits(cluster: Cluster) -> None:
         assert f"kind={kind}" in line
 
 
+CHILD_ENDINGS = """
+import contextlib, multiprocessing, signal, sys
+from rdzv.torch import init_method
+
+def child(number, ending):
+    next(init_method.handler(f"rdzv://{sys.argv[1]}/r{number}?min=1"))
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    exec(ending)
+
+for arguments in enumerate(sys.argv[2:]):
+    process = multiprocessing.get_context("fork").Process(target=child, args=arguments)
+    process.start()
+    process.join()
+"""
+
+
+@pytest.mark.slow
+def test_a_child_of_multiprocessing_reports_how_it_exits(cluster: Cluster) -> None:
+    endings = {
+        "signal.raise_signal(signal.SIGTERM)": "kind=drained",
+        "raise SystemExit(3)": "exit code 3",
+        "raise ValueError('the loss is NaN')": "ValueError: the loss is NaN",
+        "with contextlib.suppress(SystemExit): sys.exit(2)": "kind=finished",
+    }
+    server = cluster.server()
+    words = [sys.executable, "-c", CHILD_ENDINGS, server.endpoint, *endings]
+    subprocess.run(words, check=True, timeout=3 * TIMEOUT_S)
+    server.logged("node_left", count=len(endings))
+    for line, said in zip(server.log_lines("node_left"), endings.values(), strict=True):
+        assert said in line
+
+
 CHILDREN = """
 import os, signal, sys, torch.multiprocessing
 from rdzv.torch import init_method

@@ -285,7 +285,9 @@ def pauses_while_building(**_: object) -> None:
 def signals_its_loader(**_: object) -> None:
     """Signal a loader's process that was forked before the loop, as Ctrl-C does."""
     signal.signal(signal.SIGINT, lambda *_: report("saved"))
-    loader = torch.utils.data.DataLoader(_Signalling(), num_workers=1, persistent_workers=True)
+    loader = torch.utils.data.DataLoader(
+        _Signalling(), num_workers=1, persistent_workers=True, multiprocessing_context="fork"
+    )
     next(iter(loader))
 
 

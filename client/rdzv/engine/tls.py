@@ -115,7 +115,7 @@ class ClientTls:
             return CertificateError(errno.EACCES, _ALERTS[alert].format(**files))
         if alert == "PROTOCOL_VERSION":
             return OSError(errno.EPROTO, "the server does not offer TLS 1.3")
-        # Python 3.11.2 with OpenSSL 3 reports an abrupt end as an orderly one.
+        # An end during the handshake may be abrupt or orderly.
         ended = isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError)
         if ended or reason == "UNEXPECTED_EOF_WHILE_READING":
             return OSError(errno.EPROTO, HUNG_UP)

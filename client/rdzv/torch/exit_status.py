@@ -9,11 +9,15 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from types import FrameType
+from multiprocessing.process import BaseProcess
+from types import CodeType, FrameType
 from typing import Any, NamedTuple, NoReturn
 
 from rdzv.exits import in_signal_handler, raised_by_signal
 from rdzv.operations import LeaveKind
+
+_TOOL_IDS = (4, 3)
+"""Python reserves the other ids of `sys.monitoring` for debuggers, profilers and the like."""
 
 
 class Exit(NamedTuple):
@@ -28,6 +32,8 @@ class ExitWatch:
 
     def __init__(self) -> None:
         self._last: tuple[Exit, FrameType] | None = None
+        self.escaped: BaseException | None = None
+        """The exception that has ended the work of a `multiprocessing` child."""
         self._interrupted = False
         self._on_interrupt: Callable[[int, FrameType | None], None] | None = None
         original = sys.exit
@@ -42,16 +48,35 @@ class ExitWatch:
 
         sys.exit = recording_exit
 
-    def watch_interrupts(self) -> None:
-        """In a `multiprocessing` child, remember any KeyboardInterrupt from now on.
+    def watch_child(self) -> None:
+        """In a `multiprocessing` child, remember from now on how it ends."""
+        if multiprocessing.parent_process() is not None:
+            self._watch_errors()
+            self._watch_interrupts()
+
+    def _watch_errors(self) -> None:
+        """The child's first function catches every exception before any exit handler runs."""
+        tools = sys.monitoring
+        tool = next((one for one in _TOOL_IDS if tools.get_tool(one) in (None, "rdzv")), None)
+        if tool is None:
+            return
+        if tools.get_tool(tool) is None:
+            tools.use_tool_id(tool, "rdzv")
+        tools.register_callback(tool, tools.events.RAISE, self._note_error)
+        tools.set_local_events(tool, vars(BaseProcess)["_bootstrap"].__code__, tools.events.RAISE)
+
+    def _note_error(self, code: CodeType, offset: int, error: BaseException) -> None:
+        self.escaped = error
+
+    def _watch_interrupts(self) -> None:
+        """Remember any KeyboardInterrupt.
 
         The children of torch's `spawn` get SIGINT when their parent dies, and swallow it.
         """
         self._interrupted = False
         original = signal.getsignal(signal.SIGINT)
         if (
-            multiprocessing.parent_process() is None
-            or threading.current_thread() is not threading.main_thread()
+            threading.current_thread() is not threading.main_thread()
             or not callable(original)
             or original is self._on_interrupt
         ):
@@ -78,13 +103,15 @@ class ExitWatch:
         return None if instruction.startswith("RETURN") else call
 
 
-def why_it_ends(call: Exit | None = None) -> tuple[LeaveKind, str, int | None]:
+def why_it_ends(
+    call: Exit | None = None, error: BaseException | None = None
+) -> tuple[LeaveKind, str, int | None]:
     """Work out, during exit, whether this process finished, failed or was asked to stop.
 
-    In a `multiprocessing` child the last exception is still being handled. The main process has
-    already printed it. There `sys.exit` leaves no trace, so the caller passes it as `call`.
+    `error` is the exception of a `multiprocessing` child. The main process has already printed its
+    own. There `sys.exit` leaves no trace, so the caller passes it as `call`.
     """
-    error = sys.exc_info()[1] or getattr(sys, "last_value", None)
+    error = error or getattr(sys, "last_exc", None)
     if isinstance(error, SystemExit):
         by_signal = raised_by_signal(error) or (call is not None and call.by_signal)
         call, error = Exit(error.code, by_signal), None

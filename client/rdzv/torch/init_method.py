@@ -59,7 +59,7 @@ def handler(
         _newest = node
     else:
         node = _newest = _reuse_or_create(node, target)
-        _exits.watch_interrupts()
+        _exits.watch_child()
         node.rendezvous(timeout)
     generation, store = node.generation, node.store
     assert generation is not None, "a rendezvous without a generation"
@@ -122,7 +122,7 @@ def _in_use() -> bool:
 def _at_exit(pid: int, node: ProcessNode) -> None:
     if pid == os.getpid():  # a forked child must not leave for its parent
         with contextlib.suppress(KeyboardInterrupt):  # Ctrl-C ends the wait for the server.
-            node.end(*why_it_ends(_exits.pending()))
+            node.end(*why_it_ends(_exits.pending(), _exits.escaped))
 
 
 dist.register_rendezvous_handler(SCHEME, handler)

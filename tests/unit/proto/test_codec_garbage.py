@@ -113,7 +113,7 @@ ARRAY, MAP = b"\x91", b"\x81\xa1k"
 
 @pytest.mark.parametrize("nest", [ARRAY, MAP], ids=["arrays", "maps"])
 def test_nesting_in_an_unknown_field_is_ignored_or_malformed_but_never_fatal(nest: bytes) -> None:
-    """The depth that can be skipped depends on the interpreter; Python 3.13 raised it."""
+    """The depth that can be skipped depends on the interpreter."""
     shallow = in_field(nest * 50 + b"\xc0", b"unknown")
     assert isinstance(verdict(shallow), Message)
     verdict(in_field(nest * 5000 + b"\xc0", b"unknown"))

@@ -114,7 +114,7 @@ def _check_issuer(issuer: Any) -> Finding:
 
 def _verified_chain(encrypted: ssl.SSLSocket) -> list[Any]:
     """Return the server's certificate and its issuers. `tls_ca` may hold others too."""
-    with contextlib.suppress(AttributeError):  # The public method of Python 3.13 gives no dates.
+    with contextlib.suppress(AttributeError):  # The public method gives no dates.
         return [one.get_info() for one in vars(encrypted)["_sslobj"].get_verified_chain()]
     return [encrypted.getpeercert()]
 

@@ -192,7 +192,7 @@ class EtcdCredentials:
     def _read_context(self) -> ssl.SSLContext:
         try:
             context = ssl.create_default_context(cafile=None if self.ca is None else str(self.ca))
-            # Python 3.13 would refuse a CA from a plain `openssl req`, which etcdctl accepts.
+            # Python would refuse a CA from a plain `openssl req`, which etcdctl accepts.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             if self.cert is not None:
                 load_chain(context, self.cert, self.key)

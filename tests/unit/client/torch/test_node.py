@@ -232,14 +232,10 @@ def test_the_way_a_process_ends_is_reported_as_far_as_it_can_be_known(
     pytest.importorskip("torch")
     from rdzv.torch.exit_status import why_it_ends
 
-    monkeypatch.setattr(sys, "last_value", error, raising=False)
+    monkeypatch.setattr(sys, "last_exc", error, raising=False)
     assert why_it_ends() == why, "the main process, after the traceback was printed"
-    monkeypatch.setattr(sys, "last_value", None, raising=False)
-    if error is not None:
-        try:
-            raise error
-        except BaseException:  # noqa: BLE001  (as multiprocessing does)
-            assert why_it_ends() == why, "a multiprocessing child, while the error propagates"
+    monkeypatch.setattr(sys, "last_exc", None)
+    assert why_it_ends(error=error) == why, "a multiprocessing child"
 
 
 def test_the_generation_has_the_assigned_fence(server: FakeServer, node: ProcessNode) -> None:

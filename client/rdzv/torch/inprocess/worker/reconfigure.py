@@ -1,4 +1,4 @@
-"""The rendezvous for `torch.distributed._reconfigure` (torch 2.14), which keeps the group object.
+"""The rendezvous for `torch.distributed._reconfigure`, which keeps the group object.
 
     dist.init_process_group(
         "gloo", store=reconfigure_store(), rank=0, world_size=1, enable_reconfigure=True

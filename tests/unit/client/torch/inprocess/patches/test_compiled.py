@@ -164,7 +164,7 @@ def reduce_in_python() -> None:
     for rank in (1, 0):
         with world(rank):
             ddp = DistributedDataParallel(model)
-            ddp.module(torch.ones(1)).backward()  # torch 2.6 cannot reduce with a fake group.
+            ddp.module(torch.ones(1)).backward()
 
 
 def test_an_old_python_reducer_leaves_the_gradients_of_a_new_world_alone(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The parts of `rendezvous_reconfigure` that need no torch 2.14."""
+"""The parts of `rendezvous_reconfigure` that need no process group."""
 
 from types import SimpleNamespace
 
