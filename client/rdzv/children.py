@@ -1,4 +1,4 @@
-"""Gives children of multiprocessing the current variables. A fork server keeps those of its start.
+"""Looks after the children of multiprocessing, which import the main file and keep old variables.
 
 Each child imports this module, so it must not need torch.
 """
@@ -11,9 +11,21 @@ Read = Callable[[], dict[str, str]]
 
 
 def pass_on(subject: str, read: Read) -> None:
-    """Have each later child set the variables that `read` returns when that child is started."""
+    """Have each later child set the variables that `read` returns when that child is started.
+
+    A fork server would give it those of its own start.
+    """
     # multiprocessing pickles the parent's `_config` for each child.
     getattr(multiprocessing.current_process(), "_config", {})[f"rdzv_{subject}"] = _Variables(read)
+
+
+def require_main_guard(what: str) -> None:
+    """Raise if a child is importing the main file. It would join the job in its parent's name."""
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise RuntimeError(
+            f"{what} was reached while a child process, such as a DataLoader's, imported the main "
+            'file. Put the training below `if __name__ == "__main__":`'
+        )
 
 
 class _Variables:

@@ -44,6 +44,7 @@ for world in elastic(model, optimizer, scheduler, scaler, progress):
     with world:
         print(f"rank {world.rank} of {world.size} at step {progress['step']}: {world.reason}")
         batches = samples(progress["step"], world)
+        # Without "fork", each loader would run this file again.
         for x, y in DataLoader(
             data, batch_sampler=batches, num_workers=1, multiprocessing_context="fork"
         ):

@@ -35,7 +35,7 @@ HELLO_ENTRIES_MAX = 64
 
 KEY_SHARE = 51
 FINITE_FIELD_GROUPS = range(0x100, 0x200)
-"""A key of such a group can cost OpenSSL 180 ms, and Python cannot switch these groups off."""
+"""A key of such a group can cost OpenSSL 180 ms."""
 
 RECORDS_MAX = 128
 """A client needs about 10 records to authenticate. This many cost about as much as a handshake."""

@@ -19,6 +19,9 @@ from rdzv.torch import elastic
 from rdzv.torch.inprocess.patches.loaders import HURRIED_S
 from tests.kit.roles import EVENTS, report
 
+FORK: Any = {"multiprocessing_context": "fork"}
+"""Other contexts cannot pass a local function on."""
+
 
 class Numbers(IterableDataset[int]):
     """Counts, and hangs where it is told to: in C, without releasing the GIL."""
@@ -40,6 +43,9 @@ def _announce(number: int) -> None:
     if not (child := os.fork()):
         os._exit(signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL)
     status = os.waitpid(child, 0)[1]
+    for other in (signal.SIGUSR1, signal.SIGINT):
+        if os.environ["START"] != "fork":
+            signal.raise_signal(other)
     report("loader", program=program.returncode, child=status, parent=os.getppid())
 
 
@@ -51,6 +57,7 @@ def trains(**_: object) -> None:
         Numbers(), num_workers=1, worker_init_fn=_announce,
         multiprocessing_context=os.environ["START"],
     )  # fmt: skip
+    next(iter(DataLoader(Numbers(), num_workers=1)))  # The fork server starts before the loop.
     try:
         for world in elastic(model, optimizer, progress):
             with world:
@@ -86,7 +93,7 @@ def dies_beside_a_busy_loader(**_: object) -> None:
 
     for world in elastic():
         with world:
-            next(iter(DataLoader(Numbers(), num_workers=1, worker_init_fn=wait)))
+            next(iter(DataLoader(Numbers(), num_workers=1, worker_init_fn=wait, **FORK)))
 
 
 def leaves_a_stuck_loader(**_: object) -> None:
@@ -126,7 +133,7 @@ def reads_under_a_lock(**_: object) -> None:
 
     for world in elastic(model, optimizer):
         with world:
-            batches = iter(DataLoader(Numbers(), num_workers=1, worker_init_fn=read))
+            batches = iter(DataLoader(Numbers(), num_workers=1, worker_init_fn=read, **FORK))
             try:
                 while True:
                     dist.all_reduce(torch.zeros(1))
@@ -146,9 +153,9 @@ def uses_other_loaders(**_: object) -> None:
     for world in elastic():
         with world:
             for strategy, context in (
-                ("file_descriptor", None),
+                ("file_descriptor", "fork"),
                 ("file_descriptor", OwnContext()),
-                ("file_system", None),
+                ("file_system", "fork"),
             ):
                 torch.multiprocessing.set_sharing_strategy(strategy)
                 (handled,) = DataLoader(

@@ -20,6 +20,7 @@ from typing import Any
 import torch.distributed as dist
 
 from rdzv.blocking import Generation
+from rdzv.children import require_main_guard
 from rdzv.torch import logs
 from rdzv.torch.exit_status import ExitWatch, why_it_ends
 from rdzv.torch.node import ProcessNode
@@ -51,6 +52,7 @@ def handler(
 ) -> Iterator[tuple[dist.Store, int, int]]:
     """Yield the store, rank and world size. torch calls this for every `rdzv://` URL."""
     global _newest
+    require_main_guard("rdzv://")
     logs.set_up()
     _forget_failed_inits()
     target = parse(url, os.environ)

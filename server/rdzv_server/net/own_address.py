@@ -94,7 +94,7 @@ class OwnAddress:
         try:
             attempt = self._all_refuse(host.strip("[]"), int(port), probe)
             return await asyncio.wait_for(attempt, ANSWER_S if probe == "connect" else HOLD_S)
-        except TimeoutError, OSError, ValueError:
+        except OSError, ValueError:
             return False
 
     def _opening(self, host: str, probe: Probe) -> bytes | None:
@@ -128,7 +128,7 @@ class OwnAddress:
             sock.setblocking(False)
             try:
                 await asyncio.wait_for(loop.sock_connect(sock, to), SILENT_S if is_known else None)
-            except (TimeoutError, OSError) as error:
+            except OSError as error:
                 return is_known or isinstance(error, ConnectionError)
             self._answered.add(to)
             if opening is None:

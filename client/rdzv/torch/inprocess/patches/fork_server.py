@@ -1,14 +1,21 @@
-"""Keeps multiprocessing's fork server alive through a SIGTERM, because data loaders end with it.
+"""Lets multiprocessing's fork server outlive a stop signal, because data loaders end with it.
 
 The fork server imports this module with the script, or after `protect_fork_server`. It still exits
 when the worker and its children are gone.
 """
 
+import importlib
 import os
 import signal
 import sys
 from multiprocessing import forkserver
 from typing import Any
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+"""Schedulers and torchrun send these to all processes. The fork server ignores SIGINT by itself."""
+
+_install = importlib.import_module("_signal").signal
+"""`signal.signal` may be wrapped, because a fork server has the variables of its worker."""
 
 _server: Any = vars(forkserver)["_forkserver"]
 
@@ -24,21 +31,22 @@ def _is_fork_server() -> bool:
     return "multiprocessing.forkserver import main" in " ".join(sys.orig_argv) and not is_forked
 
 
-def _ignore_sigterm_from_first_fork() -> None:
-    """The script may still set a handler until then. The children get that one."""
+def _ignore_signals_from_first_fork() -> None:
+    """The script may still set handlers until then. The children get those."""
     server = os.getpid()
-    handlers: list[Any] = []
+    handlers: dict[int, Any] = {}
 
     def in_parent() -> None:
         if os.getpid() == server and not handlers:
-            handlers.append(signal.signal(signal.SIGTERM, lambda *_: None))
+            handlers.update({number: _install(number, lambda *_: None) for number in STOP_SIGNALS})
 
     def in_child() -> None:
-        if handlers:
-            signal.signal(signal.SIGTERM, handlers.pop() or signal.SIG_DFL)
+        while handlers:
+            number, handler = handlers.popitem()
+            _install(number, handler or int(signal.SIG_DFL))
 
     os.register_at_fork(after_in_parent=in_parent, after_in_child=in_child)
 
 
 if _is_fork_server():
-    _ignore_sigterm_from_first_fork()
+    _ignore_signals_from_first_fork()

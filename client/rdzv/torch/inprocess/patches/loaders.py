@@ -18,7 +18,7 @@ from torch.multiprocessing import get_sharing_strategy
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as Batches
 
-from rdzv.torch.inprocess.patches.fork_server import protect_fork_server
+from rdzv.torch.inprocess.patches.fork_server import STOP_SIGNALS, protect_fork_server
 
 STOP = signal.SIGVTALRM
 """Takes the place of the SIGTERM with which a worker ends its own loader. No scheduler sends it."""
@@ -46,7 +46,7 @@ class _Protected:
 
 
 def protect_loaders(is_leaving: Callable[[], bool]) -> None:
-    """Let the loaders that start from now on ignore SIGTERM."""
+    """Let the loaders that start from now on ignore the signals that stop a job."""
     protect_fork_server()
     start = Batches.__init__
 
@@ -106,12 +106,19 @@ def _begin(own: Callable[[int], None] | None, number: int) -> None:
     libc, action = ctypes.CDLL(None), ctypes.create_string_buffer(SIGACTION_BYTES)
     libc.sigaction(signal.SIGTERM, None, action)
     libc.sigaction(STOP, action, None)
-    signal.signal(signal.SIGTERM, lambda *_: None)  # Programs that it starts would inherit SIG_IGN.
-    signal.siginterrupt(signal.SIGTERM, False)
-    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+    _ignore(signal.SIGTERM, signal.SIG_DFL)
+    for other in (signal.SIGINT, *STOP_SIGNALS):  # Only a fork inherits the worker's handlers.
+        if (usual := signal.getsignal(other)) in (signal.SIG_DFL, signal.default_int_handler):
+            _ignore(other, usual)
     threading.Thread(target=_end_with, args=(os.getppid(),), name="rdzv-watch", daemon=True).start()
     if own is not None:
         own(number)
+
+
+def _ignore(number: int, in_children: Any) -> None:
+    signal.signal(number, lambda *_: None)  # Programs that it starts would inherit SIG_IGN.
+    signal.siginterrupt(number, False)
+    os.register_at_fork(after_in_child=lambda: signal.signal(number, in_children))
 
 
 def _end_with(parent: int) -> None:

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from rdzv import worker
+from rdzv.children import require_main_guard
 from rdzv.torch import logs
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup
@@ -24,6 +25,7 @@ _called = False
 def connect(backend: str) -> Link | None:
     """Connect to the agent, or return None if this worker must be restarted like any other."""
     global _called
+    require_main_guard("elastic()")
     if _called:
         raise RuntimeError(
             "a process can have only one elastic loop, because a newcomer could not tell which "

@@ -13,6 +13,7 @@ from torch.distributed import distributed_c10d as c10d
 from rdzv import worker
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.patches.compiled import watch_compiler
+from rdzv.torch.inprocess.patches.fork_server import protect_fork_server
 from rdzv.torch.inprocess.patches.wrapping import watch_models
 from rdzv.torch.inprocess.signals.warm_up import guard_handlers
 
@@ -30,6 +31,7 @@ def prepare() -> None:
 def _watch_script() -> None:
     if os.environ.get(channel.VARIABLE):
         guard_handlers()
+        protect_fork_server()  # The script may use a loader before its loop.
         watch_compiler()
         watch_models()
 

@@ -33,6 +33,7 @@ if __name__ == "__main__":
         import_module(MODULE).protect_fork_server()
     first, server = start()
     os.kill(server, signal.SIGTERM)
+    os.kill(server, signal.SIGUSR1)
     second, same = start()
     for process in (first, second):
         process.terminate()

@@ -1,0 +1,27 @@
+"""A child that imports the main file must not join the job."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.kit.processes import execute
+
+UNGUARDED = """
+import multiprocessing, sys
+from rdzv.children import require_main_guard
+
+require_main_guard("elastic()")
+print("trains")
+child = multiprocessing.get_context(sys.argv[1]).Process(target=print)
+child.start()
+child.join()
+"""
+
+
+@pytest.mark.parametrize("start", ["forkserver", "spawn"])
+def test_a_script_without_a_main_guard_is_told_so(tmp_path: Path, start: str) -> None:
+    (script := tmp_path / "train.py").write_text(UNGUARDED)
+    done = execute(sys.executable, str(script), start)
+    assert done.stdout == "trains\n"
+    assert "elastic() was reached while a child process" in done.stderr
