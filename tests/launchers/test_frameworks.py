@@ -10,13 +10,26 @@ import pytest
 
 from tests.docs.pages import Block, blocks
 from tests.launchers.examples import FRAMEWORKS, SECTIONS, example
-from tests.launchers.site import HERE, PAIR, Site, ranks
+from tests.launchers.site import HERE, PAIR, VENV, Site, ranks
+
+TORCHX = """#!/usr/bin/python3
+import sys
+sys.path.append("{packages}")
+from torchx.cli.main import main
+main()
+"""
+"""The command of torchx 0.7.0 fails on Python 3.15, so Debian's own Python submits the job."""
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
     with Site(tmp_path).started("server.sh") as made:
         made.environment |= {"PYTHONPATH": str(HERE / "without_gpu"), "ACCELERATE_USE_CPU": "1"}
+        (packages,) = VENV.glob("lib/python*/site-packages")
+        (torchx := tmp_path / "submit" / "torchx").parent.mkdir()
+        torchx.write_text(TORCHX.format(packages=packages))
+        torchx.chmod(0o755)
+        made.environment["PATH"] = f"{torchx.parent}:{made.environment['PATH']}"
         yield made
 
 
