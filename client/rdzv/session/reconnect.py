@@ -122,11 +122,16 @@ class Reconnect:
     @property
     def share_s(self) -> float:
         """A silent server must leave time for those behind it that have not been tried yet."""
+        if self._had_contact or self._failures >= self.servers - 1 or not self.timeout_s:
+            return math.inf
+        return self.timeout_s / 3  # Less would be too little for a healthy server far away.
+
+    @property
+    def handshake_share_s(self) -> float:
+        """A TLS handshake blocks, so it would also outlast the connect timeout."""
         if self._had_contact or not self.timeout_s:
             return math.inf
-        if self._failures >= self.servers - 1:
-            return self.timeout_s  # Nothing else interrupts a TLS handshake.
-        return self.timeout_s / 3  # Less would be too little for a healthy server far away.
+        return min(self.share_s, self.timeout_s)
 
     @property
     def attempt_s(self) -> float:
