@@ -4,7 +4,7 @@ import contextlib
 import os
 import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
 
@@ -30,12 +30,8 @@ CLIENT_HELLO_BYTES_MAX = 8 << 10
 HANDSHAKE_BYTES_MAX = 16 << 10
 """A real client's certificate chain takes a few KiB. One of 90 KB can cost OpenSSL 130 ms."""
 
-HELLO_ENTRIES_MAX = 64
-"""A browser sends about 20 extensions and 3 keys. Thousands would take us milliseconds to read."""
-
-KEY_SHARE = 51
-FINITE_FIELD_GROUPS = range(0x100, 0x200)
-"""A key of such a group can cost OpenSSL 180 ms."""
+GROUPS = ("X25519MLKEM768", "X25519", "P-256", "P-384")
+"""A stranger chooses the group. These cost 1 to 4 ms, but P-521 costs 8 and `ffdhe8192` 180."""
 
 RECORDS_MAX = 128
 """A client needs about 10 records to authenticate. This many cost about as much as a handshake."""
@@ -55,11 +51,22 @@ def load_chain(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
     context.load_cert_chain(cert, key, password=_no_password)
 
 
+def _use_cheap_groups(context: ssl.SSLContext) -> None:
+    """An old OpenSSL lacks some of them, and so does one in FIPS mode."""
+    usable = []
+    for group in GROUPS:
+        with contextlib.suppress(ssl.SSLError):
+            context.set_groups(group)
+            usable.append(group)
+    context.set_groups(":".join(usable))
+
+
 def client_hello(host: str) -> bytes:
     """Return a client's first bytes. A proxy may route by their name, which has no final dot."""
     output = ssl.MemoryBIO()
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
+    _use_cheap_groups(client)
     with contextlib.suppress(ssl.SSLWantReadError):
         client.wrap_bio(ssl.MemoryBIO(), output, server_hostname=host.rstrip(".")).do_handshake()
     return output.read()
@@ -73,11 +80,10 @@ def _check_handshake(context: ssl.SSLContext) -> None:
         with contextlib.suppress(ssl.SSLWantReadError):
             context.wrap_bio(hello, ssl.MemoryBIO(), server_side=True).do_handshake()
     except ssl.SSLError as error:
-        if error.reason != "FFDHE_KEY_REFUSED":  # This host's openssl.cnf chose the client's group.
-            raise ValueError(
-                f"TLS 1.3 cannot use this key ({error.reason}); use RSA, P-256, P-384 or Ed25519, "
-                "and check that this host's openssl.cnf allows both"
-            ) from None
+        raise ValueError(
+            f"TLS 1.3 cannot use this key ({error.reason}); use RSA, P-256, P-384 or Ed25519, "
+            "and check that this host's openssl.cnf allows both"
+        ) from None
 
 
 def _is_pem(cert: Path) -> bool:
@@ -99,33 +105,6 @@ def _refusal(reason: str, text: str) -> ssl.SSLError:
     return error
 
 
-def _vector(data: bytes, length_bytes: int) -> tuple[bytes, bytes]:
-    """Split off a field that begins with its length, and return it and the rest."""
-    end = length_bytes + int.from_bytes(data[:length_bytes], "big")
-    return data[length_bytes:end], data[end:]
-
-
-def _entries(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and the value of each extension or key in a list."""
-    data, _ = _vector(data, 2)
-    for _ in range(HELLO_ENTRIES_MAX):
-        if not data:
-            return
-        kind = int.from_bytes(data[:2], "big")
-        value, data = _vector(data[2:], 2)
-        yield kind, value
-    raise _refusal("CLIENT_HELLO_TOO_LARGE", "the ClientHello has too many parts")
-
-
-def _has_costly_key(hello: bytes) -> bool:
-    """Read the body of a ClientHello (RFC 8446, 4.1.2). OpenSSL refuses a malformed one."""
-    rest = hello[34:]  # The version and a random number come first.
-    for length_bytes in (1, 2, 1):  # the session, the ciphers and the compression
-        _, rest = _vector(rest, length_bytes)
-    keys = next((value for kind, value in _entries(rest) if kind == KEY_SHARE), b"")
-    return any(group in FINITE_FIELD_GROUPS for group, _ in _entries(keys))
-
-
 class TlsConnection(ssl.SSLObject):
     """Bounds the work of one call, because pacing can only stop between calls.
 
@@ -140,10 +119,9 @@ class TlsConnection(ssl.SSLObject):
     authenticated = False
 
     _records_left: float = RECORDS_MAX
-    _hello_bytes = _hellos = 0
+    _hello_bytes = 0
     _handshake_bytes_left: float = HANDSHAKE_BYTES_MAX
-    _header = _hello = b""
-    _in_hello = False
+    _header = b""
     _body_bytes_left = 0
 
     def do_handshake(self) -> None:
@@ -183,8 +161,7 @@ class TlsConnection(ssl.SSLObject):
                 raise _refusal("CLIENT_WITHOUT_TLS", "the client does not speak TLS")
             self._body_bytes_left = int.from_bytes(self._header[3:], "big")
             self._handshake_bytes_left -= self._body_bytes_left
-            self._in_hello = self._header[0] == HANDSHAKE_RECORD
-            if self._in_hello:
+            if self._header[0] == HANDSHAKE_RECORD:
                 self._hello_bytes += self._body_bytes_left
             self._header = b""
             self._records_left -= 1
@@ -194,21 +171,7 @@ class TlsConnection(ssl.SSLObject):
             raise _refusal("CLIENT_HELLO_TOO_LARGE", "the ClientHello is too large")
         if self._handshake_bytes_left < 0:
             raise _refusal("HANDSHAKE_TOO_LARGE", "the handshake is too large")
-        part = self.received.read(self._body_bytes_left)
-        if self._in_hello:
-            self._check_hello(part)
-        self._body_bytes_left -= self.admitted.write(part)
-
-    def _check_hello(self, part: bytes) -> None:
-        """A hello may come in parts, and a second one follows if the first had no usable key."""
-        self._hello += part
-        while len(self._hello) >= 4 + int.from_bytes(self._hello[1:4], "big"):
-            hello, self._hello = _vector(self._hello[1:], 3)
-            self._hellos += 1
-            if self._hellos > 2:
-                raise _refusal("CLIENT_HELLO_TOO_LARGE", "there are too many ClientHellos")
-            if _has_costly_key(hello):
-                raise _refusal("FFDHE_KEY_REFUSED", "the client must use an elliptic curve")
+        self._body_bytes_left -= self.admitted.write(self.received.read(self._body_bytes_left))
 
 
 class TlsContext(ssl.SSLContext):
@@ -258,7 +221,11 @@ class ServerTls:
         # A ticket would admit a client for hours after its certificate became invalid.
         context.num_tickets = 0
         context.options |= ssl.OP_NO_RENEGOTIATION
+        _use_cheap_groups(context)
         what, path = "certificate", self.cert
+        for one in self.paths:  # To open a FIFO would block this reload, and all later ones.
+            if one.exists() and not one.is_file():
+                raise ValueError(f"TLS file {one}: that is not a regular file")
         try:
             own, *_ = chain = certificates.read(self.cert)
             context.digest, context.chain = certificate_digest(own.der), chain
@@ -320,4 +287,4 @@ def _reason(error: ssl.SSLError) -> str:
         "NO_CERTIFICATE_ASSIGNED": "the key does not match the certificate",  # Their types differ.
         "NO_CERTIFICATE_OR_CRL_FOUND": "the expected PEM data is missing",
         "PEM lib": "the expected PEM data is missing",
-    }.get(error.reason or error.args[-1].removeprefix("[SSL] ").partition(" (")[0], str(error))
+    }.get(error.reason or error.args[-1].partition("] ")[2].partition(" (")[0], str(error))

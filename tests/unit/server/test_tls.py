@@ -4,7 +4,9 @@ import contextlib
 import datetime
 import hashlib
 import hmac
+import os
 import ssl
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +22,7 @@ from rdzv_proto.framing import PREAMBLE
 from rdzv_server import tls
 from rdzv_server.reload import Reloadable, Reloader
 from rdzv_server.tls import ServerTls
+from tests.kit.processes import execute
 
 
 @dataclass
@@ -105,12 +108,49 @@ def test_a_key_that_tls_1_3_cannot_use_does_not_replace_a_good_one(
 
 
 def test_a_good_key_is_not_blamed_for_the_groups_that_this_host_offers(
+    files: Files, tmp_path: Path
+) -> None:
+    (conf := tmp_path / "openssl.cnf").write_text(
+        "openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\nGroups = ffdhe2048\n"
+    )
+    cert = files.write("s.pem", files.ca.issue_cert("server"))
+    load = f"import pathlib, rdzv_server.tls as t; t.ServerTls(pathlib.Path('{cert}'), None, None)"
+    done = execute(sys.executable, "-c", load, OPENSSL_CONF=str(conf))
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("group", ["X25519", "P-256", "P-384"])
+def test_a_client_that_prefers_a_costly_group_gets_a_cheap_one(files: Files, group: str) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
+    client = client_context(files)
+    client.set_groups(f"P-521:{group}")
+    near, _ = shake(server, client)
+    assert near.group() in {"x25519", "X25519", "secp256r1", "secp384r1"}
+    client.set_groups("P-521")
+    with pytest.raises(ssl.SSLError, match="NO_SUITABLE_KEY_SHARE"):
+        shake(server, client)
+
+
+def test_groups_that_this_openssl_lacks_are_left_out(
     files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls, "_has_costly_key", lambda _: True)  # As if openssl.cnf chose ffdhe.
-    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None)
-    monkeypatch.undo()
-    shake(server.context, client_context(files))
+    monkeypatch.setattr(tls, "GROUPS", ("unknown", "P-256", "unheard-of"))
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
+    assert shake(server, client_context(files))[0].group() == "secp256r1"
+
+
+def test_a_fifo_in_place_of_a_file_fails_a_reload_at_once(files: Files) -> None:
+    server = ServerTls(path := files.write("s.pem", files.ca.issue_cert("server")), None, None)
+    path.unlink()
+    os.mkfifo(path)
+    with pytest.raises(ValueError, match="not a regular file"):
+        server.reload()
+
+
+def test_a_client_ca_that_is_cut_short_is_named_in_plain_words(files: Files) -> None:
+    (ca := files.ca_path).write_bytes(ca.read_bytes()[:200])
+    with pytest.raises(ValueError, match="the expected PEM data is missing"):
+        ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, ca)
 
 
 def test_t4_a_connection_keeps_its_digest_after_a_reload(files: Files) -> None:
@@ -404,7 +444,7 @@ def test_a_key_of_a_finite_field_is_refused_before_openssl_works_on_it(
     if retried:
         with pytest.raises(ssl.SSLWantReadError):
             deliver(hello_with_key(0, b"", offered=23))
-    with pytest.raises(ssl.SSLError, match="elliptic curve"):
+    with pytest.raises(ssl.SSLError, match="NO_SUITABLE_KEY_SHARE|BAD_KEY_SHARE"):
         deliver(hello_with_key(0x104, (4).to_bytes(1024, "big"), offered=0x104))
 
 
@@ -415,8 +455,9 @@ def test_a_hello_of_countless_empty_parts_is_not_read_to_its_end(
     server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
     incoming = ssl.MemoryBIO()
     incoming.write(b"\x16\3\3\x1f\x40" + start.ljust(8_000, b"\0"))
-    with pytest.raises(ssl.SSLError, match="too many"):
+    with pytest.raises(ssl.SSLError) as refused:
         server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
+    assert not isinstance(refused.value, ssl.SSLWantReadError)
 
 
 def test_an_oversized_certificate_chain_is_refused(files: Files) -> None:
