@@ -6,6 +6,7 @@ packages. The output is reproducible.
 
 import json
 import sys
+from collections.abc import Iterable, Mapping
 from importlib import metadata
 from typing import Any
 
@@ -27,13 +28,18 @@ NO_EXPRESSION = {
 """Licences of packages whose metadata has no SPDX expression."""
 
 
-def needs(name: str, *extras: str) -> list[str]:
-    """Return a package's direct dependencies."""
-    found = set()
-    for wanted in map(Requirement, metadata.requires(name) or []):
-        if not wanted.marker or any(wanted.marker.evaluate({"extra": e}) for e in ("", *extras)):
-            found.add(canonical(wanted.name))
-    return sorted(found)
+Environment = Mapping[str, str]
+
+
+def needed(name: str, extras: Iterable[str], there: Environment) -> dict[str, set[str]]:
+    """Return a package's direct dependencies with their extras."""
+    found: dict[str, set[str]] = {}
+    for text in metadata.requires(name) or []:
+        wanted = Requirement(text)
+        marker = wanted.marker
+        if marker is None or any(marker.evaluate({**there, "extra": e}) for e in ("", *extras)):
+            found.setdefault(canonical(wanted.name), set()).update(wanted.extras)
+    return found
 
 
 def purl(name: str, version: str) -> str:
@@ -61,8 +67,8 @@ def bill() -> dict[str, Any]:
     have = {pin.name: pin for pin in pins(RUN)}
     every = have.values()
     root = purl(NAME, __version__)
-    edges = {root: needs(NAME, *EXTRAS)}
-    edges |= {purl(pin.name, pin.version): needs(pin.name) for pin in every}
+    edges = {root: needed(NAME, EXTRAS, {})}
+    edges |= {purl(pin.name, pin.version): needed(pin.name, (), {}) for pin in every}
     return {
         "$schema": "http://cyclonedx.org/schema/bom-1.6.schema.json",
         "bomFormat": "CycloneDX",
@@ -73,7 +79,7 @@ def bill() -> dict[str, Any]:
         "dependencies": [
             {
                 "ref": ref,
-                "dependsOn": [purl(name, have[name].version) for name in names],
+                "dependsOn": [purl(name, have[name].version) for name in sorted(names)],
             }
             for ref, names in edges.items()
         ],

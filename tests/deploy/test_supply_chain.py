@@ -23,7 +23,7 @@ from tests.deploy.lock import (
     canonical,
     pins,
 )
-from tests.deploy.sbom import bill
+from tests.deploy.sbom import Environment, bill, needed
 
 BASE_MAX = 3
 """The limit on the client's direct dependencies."""
@@ -31,25 +31,12 @@ BASE_MAX = 3
 IMAGE_MAX = 17
 """The limit on all packages in the image. aiohttp alone brings nine."""
 
-Environment = Mapping[str, str]
-
 
 def target(machine: str = "x86_64") -> dict[str, str]:
     """Return the marker environment of the image."""
     named = default_environment()
     named |= {"python_version": PYTHON, "python_full_version": f"{PYTHON}.0"}
     return {**named, "platform_machine": machine, "sys_platform": "linux"}  # type: ignore[dict-item]
-
-
-def needed(name: str, extras: Iterable[str], there: Environment) -> dict[str, set[str]]:
-    """Return a package's direct dependencies with their extras."""
-    found: dict[str, set[str]] = {}
-    for text in metadata.requires(name) or []:
-        wanted = Requirement(text)
-        marker = wanted.marker
-        if marker is None or any(marker.evaluate({**there, "extra": e}) for e in ("", *extras)):
-            found.setdefault(canonical(wanted.name), set()).update(wanted.extras)
-    return found
 
 
 def closure(names: Mapping[str, Iterable[str]], there: Environment, but: str = "") -> set[str]:

@@ -13,7 +13,7 @@ from rdzv import AsyncClient, Client
 from rdzv.cli.commands import command
 from rdzv.errors import GenerationEnded
 from tests.kit.cluster import Cluster
-from tests.kit.wait import TIMEOUT_S, until
+from tests.kit.wait import TIMEOUT_S
 
 
 def test_a_node_that_exits_with_0_has_finished_and_stays_in_the_members(cluster: Cluster) -> None:
@@ -66,6 +66,16 @@ def test_an_exit_with_0_from_a_signal_handler_counts_as_drained(cluster: Cluster
         signal.signal(signal.SIGUSR1, before)
 
 
+def check_endings(cluster: Cluster, script: str, endings: dict[str, str]) -> None:
+    """Let the script end one node in each way, and look for the words in the server's log."""
+    server = cluster.server()
+    words = [sys.executable, "-c", script, server.endpoint, *endings]
+    subprocess.run(words, check=True, timeout=3 * TIMEOUT_S)
+    server.logged("node_left", count=len(endings))
+    for line, said in zip(server.log_lines("node_left"), endings.values(), strict=True):
+        assert said in line
+
+
 ENDINGS = """
 import contextlib, os, signal, sys
 from rdzv.torch import init_method
@@ -89,12 +99,7 @@ def test_a_main_process_reports_how_it_exits(cluster: Cluster) -> None:
         "sys.exit(0)": "finished",
         "with contextlib.suppress(SystemExit): sys.exit(2)": "finished",
     }
-    server = cluster.server()
-    words = [sys.executable, "-c", ENDINGS, server.endpoint, *endings]
-    subprocess.run(words, check=True, timeout=3 * TIMEOUT_S)
-    until(lambda: len(server.log_lines("node_left")) == len(endings), TIMEOUT_S, "all leave")
-    for line, kind in zip(server.log_lines("node_left"), endings.values(), strict=True):
-        assert f"kind={kind}" in line
+    check_endings(cluster, ENDINGS, {code: f"kind={kind}" for code, kind in endings.items()})
 
 
 CHILD_ENDINGS = """
@@ -121,12 +126,7 @@ def test_a_child_of_multiprocessing_reports_how_it_exits(cluster: Cluster) -> No
         "raise ValueError('the loss is NaN')": "ValueError: the loss is NaN",
         "with contextlib.suppress(SystemExit): sys.exit(2)": "kind=finished",
     }
-    server = cluster.server()
-    words = [sys.executable, "-c", CHILD_ENDINGS, server.endpoint, *endings]
-    subprocess.run(words, check=True, timeout=3 * TIMEOUT_S)
-    server.logged("node_left", count=len(endings))
-    for line, said in zip(server.log_lines("node_left"), endings.values(), strict=True):
-        assert said in line
+    check_endings(cluster, CHILD_ENDINGS, endings)
 
 
 CHILDREN = """

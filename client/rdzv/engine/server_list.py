@@ -22,7 +22,7 @@ class ServerList:
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self._endpoints = list(endpoints)
         self._turn = 0
-        self.share_s = math.inf
+        self.handshake_share_s = math.inf
         """`Reconnect.handshake_share_s` of this attempt."""
         self._lease_s = math.inf
         self._named = False
@@ -85,8 +85,8 @@ class ServerList:
         if self._count == 1 and self._reached == self._fell_silent and self._misses <= HASTY_TRIES:
             return HELLO_S
         if self._count == 1 or (self._named and not self.suspect):
-            return self.share_s
-        return min(self.share_s, max(HELLO_S, self._lease_s / 2))
+            return self.handshake_share_s
+        return min(self.handshake_share_s, max(HELLO_S, self._lease_s / 2))
 
     def related(self, servers: Iterable[Endpoint]) -> None:
         """Record servers that share their state with the one that admitted us."""
@@ -106,7 +106,7 @@ class ServerList:
         self._count = max(self._count, len(ipv6), len(set(hosts) - ipv6))
         if self._plan is not None:  # The servers behind a name share a short timeout too.
             self._plan.servers = self._count
-            self.share_s = self._plan.handshake_share_s
+            self.handshake_share_s = self._plan.handshake_share_s
         if self.stays and self._home is not None and self._home[1] in hosts:
             return [self._home[1]]
         ranks = {address: rank for rank, address in enumerate(self._used, 1)}
@@ -135,7 +135,7 @@ class ServerList:
 
     def next(self, plan: Reconnect) -> Endpoint:
         """Return the next server. This consumes `plan.leader` and `plan.silent`."""
-        self._route, self._plan, self.share_s = set(), plan, plan.handshake_share_s
+        self._route, self._plan, self.handshake_share_s = set(), plan, plan.handshake_share_s
         self.stays, self._named = plan.stays and not plan.leader, bool(plan.leader)
         if plan.leader:
             self._misses = 0

@@ -223,7 +223,7 @@ def test_the_servers_behind_a_name_share_a_short_timeout() -> None:
     servers = ServerList(parse("name"))
     servers.next(Reconnect(0.0, random.Random(0), 3.0, 3.0))
     servers.order(["10.0.0.1", "10.0.0.2"])
-    assert servers.share_s == 1.0
+    assert servers.handshake_share_s == 1.0
 
 
 @pytest.mark.parametrize(
