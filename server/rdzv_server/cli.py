@@ -98,7 +98,7 @@ def command(**options: Any) -> None:
         config.check()
     except ValueError as error:
         _fail(str(error))
-    needs_http = config.http_port != OFF or config.etcd_place() is not None
+    needs_http = (config.http_port != OFF and not config.repair) or config.etcd_place() is not None
     if needs_http and not (find_spec("aiohttp") and find_spec("prometheus_client")):
         _fail(f"needs the server extra: {_INSTALL}", sep=" ")
     gc.disable()  # Modules are no garbage, so scanning them would only delay the start.

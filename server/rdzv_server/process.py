@@ -10,6 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from functools import partial
 from typing import Any
 
 from msgspec import Struct, field
@@ -19,6 +20,7 @@ from rdzv_proto.addresses import host_port
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Goodbye
 from rdzv_server import log
+from rdzv_server.background import in_thread
 from rdzv_server.config import Config
 from rdzv_server.core.durable.restoring import UnreadableError
 from rdzv_server.core.rules import silence
@@ -415,8 +417,9 @@ class Term:
         try:
             async with contextlib.AsyncExitStack() as stack:
                 await first_connection(self._resources.http)
-                with contextlib.suppress(RuntimeError):  # Without a thread, the loop loads them.
-                    await asyncio.to_thread(importlib.import_module, "rdzv_server.http.server")
+                load = partial(importlib.import_module, "rdzv_server.http.server")
+                with contextlib.suppress(OSError):  # Without a thread, the loop loads them.
+                    await asyncio.wrap_future(in_thread("rdzv-import", load))
                 await self._start_http(stack)
                 await asyncio.Event().wait()
         except Exception as error:  # noqa: BLE001 (jobs do not need this port)

@@ -192,6 +192,8 @@ def kv_set(
     """
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent cannot be combined with --if-revision")
+    if value == "-" and sys.stdin is None:
+        raise click.UsageError("VALUE is `-`, but stdin is closed")
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     with target.visit(run) as client:
         if not if_absent and if_revision is None:

@@ -200,7 +200,7 @@ class _QuietHandler(web.RequestHandler):
         if status == 400:
             fields = {
                 "peer": str(request.remote),
-                "reason": "the request is malformed or too large",
+                "reason": "the request is malformed or too large, or is HTTP/1.1 without a Host",
                 "text": "this is the HTTP port; an rdzv client may be using the wrong port",
             }
             self._report("http_refused", "warning", fields)

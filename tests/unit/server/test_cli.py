@@ -106,6 +106,12 @@ def test_a_missing_extra_is_one_line(monkeypatch: pytest.MonkeyPatch, flags: lis
     assert line.endswith('.whl[server]"')
 
 
+def test_a_repair_needs_no_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "aiohttp", None)
+    monkeypatch.setattr("rdzv_server.startup.repair_state", lambda _: "repaired")
+    assert CliRunner().invoke(command, ["--repair"]).output == "repaired\n"
+
+
 @pytest.mark.parametrize("flag", ["--host=a..b", "--state=etcd://a..b/rdzv"])
 def test_an_invalid_host_name_is_one_line(flag: str) -> None:
     result = CliRunner().invoke(command, [flag])

@@ -10,6 +10,7 @@ import contextlib
 import http.client
 import io
 import json
+import re
 import socket
 import ssl
 from collections import Counter
@@ -222,7 +223,7 @@ class Gateway:
                 cut_short = tried > 1 and error.code == _TIMEOUT and left_s < self._attempt_s
                 failure = failure if cut_short else str(error)
             except (aiohttp.ClientError, OSError) as error:
-                failure = str(error) or type(error).__name__
+                failure = _text_of(error)
                 if self._falls_back(context, error):
                     continue  # This member may still take the old certificate.
             self._member = (member + 1) % len(self._urls)
@@ -269,7 +270,7 @@ class Gateway:
             except TimeoutError:
                 return f"no answer within {SLOW_ATTEMPT_S:g} s"
             except (aiohttp.ClientError, OSError) as error:
-                return visible(str(error) or type(error).__name__, TEXT_CHARS_MAX)
+                return visible(_text_of(error), TEXT_CHARS_MAX)
 
         faults = zip(
             self._place.endpoints, await asyncio.gather(*map(fault, self._urls)), strict=True
@@ -288,7 +289,7 @@ class Gateway:
             url = self._urls[member]
             try:
                 answer = await self._post(url, "maintenance/status", {}, self._attempt_s)
-            except (TimeoutError, RefusedError, aiohttp.ClientError, OSError) as error:
+            except (RefusedError, aiohttp.ClientError, OSError) as error:
                 return isinstance(error, RefusedError) and "permission denied" in str(error)
             header = _header(answer)
             leads = answer.get("leader", "") == header.get("member_id")
@@ -514,3 +515,8 @@ def _cause(error: RefusedError) -> Cause:
     ):
         return "access"
     return "unsupported" if "gateway" in text else "io"
+
+
+def _text_of(error: Exception) -> str:
+    """aiohttp shows its TLS context, which tells an operator nothing."""
+    return re.sub(r" ssl:(<[^>]*>|\w+)", "", str(error)) or type(error).__name__
