@@ -444,7 +444,7 @@ def test_a_key_of_a_finite_field_is_refused_before_openssl_works_on_it(
     if retried:
         with pytest.raises(ssl.SSLWantReadError):
             deliver(hello_with_key(0, b"", offered=23))
-    with pytest.raises(ssl.SSLError, match="NO_SUITABLE_KEY_SHARE|BAD_KEY_SHARE"):
+    with pytest.raises(ssl.SSLError, match=r"NO_SUITABLE_KEY_SHARE|BAD_KEY_SHARE"):
         deliver(hello_with_key(0x104, (4).to_bytes(1024, "big"), offered=0x104))
 
 
