@@ -19,9 +19,14 @@ def pass_on(subject: str, read: Read) -> None:
     getattr(multiprocessing.current_process(), "_config", {})[f"rdzv_{subject}"] = _Variables(read)
 
 
+def is_importing_main() -> bool:
+    """True while a fork server or a spawned child runs the top of the main file."""
+    return getattr(multiprocessing.current_process(), "_inheriting", False)
+
+
 def require_main_guard(what: str) -> None:
     """Raise if a child is importing the main file. It would join the job in its parent's name."""
-    if getattr(multiprocessing.current_process(), "_inheriting", False):
+    if is_importing_main():
         raise RuntimeError(
             f"{what} was reached while a child process, such as a DataLoader's, imported the main "
             'file. Put the training below `if __name__ == "__main__":`'

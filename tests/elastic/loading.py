@@ -44,8 +44,7 @@ def _announce(number: int) -> None:
         os._exit(signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL)
     status = os.waitpid(child, 0)[1]
     for other in (signal.SIGUSR1, signal.SIGINT):
-        if os.environ["START"] != "fork":
-            signal.raise_signal(other)
+        signal.raise_signal(other)
     report("loader", program=program.returncode, child=status, parent=os.getppid())
 
 

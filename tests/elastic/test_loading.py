@@ -85,3 +85,47 @@ def test_a_loader_stays_unchanged_while_it_starts_so_threads_can_share_it(cluste
     node = add(Job(cluster, "1"), "looks_at_a_starting_loader")
     succeed([node])
     assert node.last("looked")["unchanged"]
+
+
+TOP_LEVEL = """
+import os, signal, sys, torch
+from rdzv.torch import elastic
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+signal.signal(signal.SIGUSR1, lambda *_: print("a helper saves", flush=True))
+if __name__ != "__main__":
+    signal.raise_signal(signal.SIGUSR1)
+    if sys.argv[1] == "inits":
+        torch.distributed.init_process_group("gloo")
+
+def begin(number):
+    signal.raise_signal(signal.SIGUSR1)
+
+if __name__ == "__main__":
+    for world in elastic(model, optimizer):
+        with world:
+            optimizer.step()
+            list(torch.utils.data.DataLoader(
+                [0], num_workers=1, worker_init_fn=begin, multiprocessing_context=sys.argv[2]
+            ))
+"""
+
+
+def add_script(cluster: Cluster, *words: str) -> Agent:
+    (script := cluster.folder / "train.py").write_text(TOP_LEVEL)
+    return Job(cluster, "1", restarts=0).add(command=[str(script), *words])
+
+
+@pytest.mark.parametrize("start", ["fork", "forkserver"])
+def test_no_loader_or_fork_server_runs_a_handler_of_the_script(
+    cluster: Cluster, start: str
+) -> None:
+    succeed([node := add_script(cluster, "only loads", start)])
+    assert "a helper saves" not in node.log
+
+
+def test_a_group_at_the_top_of_the_script_is_blamed_on_the_missing_guard(cluster: Cluster) -> None:
+    node = add_script(cluster, "inits", "forkserver")
+    assert node.wait(TIMEOUT_S) == 1
+    assert "init_process_group() was reached while a child process" in node.log

@@ -11,7 +11,9 @@ import sys
 from multiprocessing import forkserver
 from typing import Any
 
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+STOP_SIGNALS = (
+    signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGXCPU,
+)  # fmt: skip
 """Schedulers and torchrun send these to all processes. The fork server ignores SIGINT by itself."""
 
 _install = importlib.import_module("_signal").signal

@@ -106,10 +106,8 @@ def _begin(own: Callable[[int], None] | None, number: int) -> None:
     libc, action = ctypes.CDLL(None), ctypes.create_string_buffer(SIGACTION_BYTES)
     libc.sigaction(signal.SIGTERM, None, action)
     libc.sigaction(STOP, action, None)
-    _ignore(signal.SIGTERM, signal.SIG_DFL)
-    for other in (signal.SIGINT, *STOP_SIGNALS):  # Only a fork inherits the worker's handlers.
-        if (usual := signal.getsignal(other)) in (signal.SIG_DFL, signal.default_int_handler):
-            _ignore(other, usual)
+    for stop in (signal.SIGINT, *STOP_SIGNALS):  # The script's handler would save stale weights.
+        _ignore(stop, signal.SIG_DFL if stop == signal.SIGTERM else signal.getsignal(stop))
     threading.Thread(target=_end_with, args=(os.getppid(),), name="rdzv-watch", daemon=True).start()
     if own is not None:
         own(number)
@@ -118,7 +116,7 @@ def _begin(own: Callable[[int], None] | None, number: int) -> None:
 def _ignore(number: int, in_children: Any) -> None:
     signal.signal(number, lambda *_: None)  # Programs that it starts would inherit SIG_IGN.
     signal.siginterrupt(number, False)
-    os.register_at_fork(after_in_child=lambda: signal.signal(number, in_children))
+    os.register_at_fork(after_in_child=lambda: signal.signal(number, in_children or signal.SIG_DFL))
 
 
 def _end_with(parent: int) -> None:

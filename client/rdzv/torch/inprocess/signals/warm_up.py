@@ -104,7 +104,7 @@ def _is_helper() -> bool:
 def guard_handlers() -> None:
     """Guard the handlers that a worker has, and those that it installs."""
     global _guarded_pid, _untrained, _wraps
-    is_worker = os.environ.get(channel.VARIABLE) and worker.FENCE in os.environ
+    is_worker = channel.VARIABLE in os.environ and worker.FENCE in os.environ
     if is_worker and threading.current_thread() is threading.main_thread():
         _guarded_pid, _wraps = os.getpid(), True  # Its parent may have had a loop of its own.
         _untrained = bool(os.environ[worker.FENCE])

@@ -6,11 +6,13 @@ A script may load its data for minutes before it reaches the loop, and wrap its 
 import functools
 import multiprocessing.util
 import os
+from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from rdzv import worker
+from rdzv.children import is_importing_main, require_main_guard
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.patches.compiled import watch_compiler
 from rdzv.torch.inprocess.patches.fork_server import protect_fork_server
@@ -25,6 +27,8 @@ inherited_groups: list[dist.ProcessGroup] = []
 def prepare() -> None:
     """Prepare this process, and the workers that it may fork. Only the first call has an effect."""
     _watch_script()
+    if channel.VARIABLE in os.environ and is_importing_main():
+        _watch_helper()
     multiprocessing.util.register_after_fork(prepare, _prepare_child)
 
 
@@ -34,6 +38,19 @@ def _watch_script() -> None:
         protect_fork_server()  # The script may use a loader before its loop.
         watch_compiler()
         watch_models()
+
+
+def _watch_helper() -> None:
+    """A worker's child runs the top of the script, with a model that is never trained."""
+    if not os.environ[channel.VARIABLE]:  # The worker has begun its loop.
+        guard_handlers()
+    meet = vars(c10d)["rendezvous"]
+
+    def meet_unless_importing(*args: Any, **kwargs: Any) -> Any:
+        require_main_guard("init_process_group()")
+        return meet(*args, **kwargs)
+
+    vars(c10d)["rendezvous"] = meet_unless_importing
 
 
 def _prepare_child(_: object) -> None:
