@@ -5,7 +5,10 @@ Each child imports this module, so it must not need torch.
 
 import multiprocessing
 import os
-from collections.abc import Callable
+import signal
+import sys
+import threading
+from collections.abc import Callable, Collection
 
 Read = Callable[[], dict[str, str]]
 
@@ -25,12 +28,32 @@ def is_importing_main() -> bool:
 
 
 def require_main_guard(what: str) -> None:
-    """Raise if a child is importing the main file. It would join the job in its parent's name."""
+    """End a child that is importing the main file. It would join the job in its parent's name.
+
+    After an exception, the script's `finally` block would save an untrained model.
+    """
     if is_importing_main():
-        raise RuntimeError(
-            f"{what} was reached while a child process, such as a DataLoader's, imported the main "
-            'file. Put the training below `if __name__ == "__main__":`'
-        )
+        try:
+            sys.stderr.write(
+                f"rdzv: {what} was reached while a child process, such as a DataLoader's, imported "
+                'the main file. Put the training below `if __name__ == "__main__":`\n'
+            )
+            sys.stderr.flush()
+        finally:
+            os._exit(1)
+
+
+def block_during_forks(signals: Collection[int]) -> None:
+    """Hold these signals back until the fork handlers registered so far have run in the child."""
+    before = threading.local()
+
+    def block() -> None:
+        before.mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+
+    def restore() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before.mask)
+
+    os.register_at_fork(before=block, after_in_parent=restore, after_in_child=restore)
 
 
 class _Variables:

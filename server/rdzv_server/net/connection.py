@@ -397,7 +397,7 @@ class Connection(FrameStream):
         try:
             request_id, message = self.codec.decode_request(body, agreed=self.greeted)
         except codec.MalformedError as error:
-            self._malformed(error)
+            self.malformed(error)
             if len(body) > codec.CHEAP_BYTES_MAX:  # A stranger may waste that much only once.
                 self._opening_frames = OPENING_FRAMES_MAX
             return
@@ -436,9 +436,9 @@ class Connection(FrameStream):
             return str(error)
         return ""
 
-    def take_postponed(self, body: bytes) -> None:
+    def take_postponed(self, request_id: int, message: msg.AnyRequest) -> None:
         self.note_old_input()
-        self._host.received(self, *self.codec.decode_request(body))
+        self._host.received(self, request_id, message)
         self._recount_input()
 
     def _waits(self, backlog: Backlog, message: msg.AnyRequest) -> bool:
@@ -575,7 +575,7 @@ class Connection(FrameStream):
         self.warn("version_refused", text)
         self.goodbye(msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
 
-    def _malformed(self, error: codec.MalformedError) -> None:
+    def malformed(self, error: codec.MalformedError) -> None:
         code = ErrorCode.MALFORMED if error.op_known else ErrorCode.UNSUPPORTED
         if error.request_id > 0:
             self.warn("malformed_request", str(error))

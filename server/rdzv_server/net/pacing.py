@@ -338,15 +338,17 @@ class Pace:
                 self.exhausted(share)
                 continue
             had_s = self.left_s(share)
-            for _ in range(len(share.waiting)):
-                if self.left_s(share) <= 0:
-                    self.exhausted(share)
-                    break
-                share.waiting.popleft()()
+            try:
+                for _ in range(len(share.waiting)):
+                    if self.left_s(share) <= 0:
+                        self.exhausted(share)
+                        break
+                    share.waiting.popleft()()
+            finally:  # It goes to the end of the line, also if its actions keep raising.
+                del self._queue[share]
+                if share.waiting:
+                    self._queue[share] = None
             spent_s += had_s - share.left_s
-            del self._queue[share]
-            if share.waiting:
-                self._queue[share] = None  # It goes to the end of the line.
 
     def _end_turn(self) -> None:
         self.in_turn = False

@@ -6,7 +6,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from rdzv_proto import messages as msg
-from rdzv_proto.codec import Codec
+from rdzv_proto.codec import Codec, MalformedError
 from rdzv_server.net.backlog import REPORTS, Answer, Backlog, has_shared_result, is_bulk
 
 PINNED_BYTES_MAX = 256 << 20
@@ -26,7 +26,8 @@ class Owner(Protocol):
     counted_bytes: int
     postponed: Postponed | None
 
-    def take_postponed(self, body: bytes) -> None: ...
+    def take_postponed(self, request_id: int, message: msg.AnyRequest) -> None: ...
+    def malformed(self, error: MalformedError) -> None: ...
     def send_counted(self, data: bytes) -> None: ...
     def cut(self, event: str, text: str) -> None: ...
 
@@ -127,5 +128,10 @@ class Postponed:
         if not (self._answers or self._backlog.held or self._backlog.overdrawn):
             body = self._requests.popleft().body
             self.request_bytes -= REQUEST_BYTES + len(body)
-            self._connection.take_postponed(body)
+            try:
+                request = self._connection.codec.decode_request(body)
+            except MalformedError as error:  # The nesting that fits depends on the stack.
+                self._connection.malformed(error)
+            else:
+                self._connection.take_postponed(*request)
         self.schedule()

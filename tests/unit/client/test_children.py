@@ -11,8 +11,10 @@ UNGUARDED = """
 import multiprocessing, sys
 from rdzv.children import require_main_guard
 
-require_main_guard("elastic()")
-print("trains")
+try:
+    require_main_guard("elastic()")
+finally:
+    print("saves", flush=True)
 child = multiprocessing.get_context(sys.argv[1]).Process(target=print)
 child.start()
 child.join()
@@ -23,5 +25,5 @@ child.join()
 def test_a_script_without_a_main_guard_is_told_so(tmp_path: Path, start: str) -> None:
     (script := tmp_path / "train.py").write_text(UNGUARDED)
     done = execute(sys.executable, str(script), start)
-    assert done.stdout == "trains\n"
+    assert done.stdout == "saves\n"
     assert "elastic() was reached while a child process" in done.stderr

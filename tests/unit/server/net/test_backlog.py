@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from rdzv_proto import codec
 from rdzv_proto import messages as msg
+from rdzv_proto.codec import MalformedError
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.core import events
@@ -203,6 +204,22 @@ async def test_s24_a_queued_bulk_deletion_waits_for_those_portions_too(rig: Rig)
     rig.server.backlogs.hold_bulk(False)
     await node.expect(msg.KvNumber)
     assert revisions == [1] * 20
+
+
+async def test_a_waiting_request_that_no_longer_decodes_is_refused(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = await rig.node("a", 60)
+    (end,), backlogs = rig.server._connections.values(), rig.server.backlogs
+    backlogs.hold_bulk(True)
+    node.send(msg.KvDelete(keys=["k"] * (backlog.BULK_KEYS + 1)))
+    await until(lambda: end.backlog and end.backlog._bulk_steps)
+    error = MalformedError("it is nested too deeply", some(end.postponed)._requests[0].number)
+    with monkeypatch.context() as deeper:
+        deeper.setattr(end.codec, "decode_request", Mock(side_effect=error))
+        backlogs.hold_bulk(False)
+        assert (await node.expect(msg.Error)).code == ErrorCode.MALFORMED
+    await node.beat()
 
 
 @pytest.mark.parametrize("overdrawn", [False, True])

@@ -1,4 +1,5 @@
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,6 +19,7 @@ from rdzv_server.net.pacing import (
     UNREAD_SWEEPS,
     Outbox,
     Pace,
+    Share,
     SlowPeers,
     TokenBucket,
 )
@@ -318,6 +320,17 @@ def test_s32_peers_are_not_blamed_for_a_stall(loop: Loop, slow: SlowPeers, peer:
     slow.half_frame(peer, fresh=True)
     loop.turn(3, 3600)
     assert not peer.why
+
+
+def test_a_run_whose_actions_keep_raising_does_not_hold_up_the_others(loop: Loop) -> None:
+    bad, served = Share(), Mock()
+    for _ in range(9):
+        loop.pace.defer(bad, Mock(side_effect=ValueError))
+    loop.pace.defer(Share(), served)
+    for _ in range(2):
+        with pytest.raises(ValueError):
+            loop.turn()
+    served.assert_called_once()
 
 
 def test_deferred_work_goes_on_after_an_action_has_raised(loop: Loop, pace: Pace) -> None:

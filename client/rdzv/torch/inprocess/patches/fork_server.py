@@ -11,6 +11,8 @@ import sys
 from multiprocessing import forkserver
 from typing import Any
 
+from rdzv.children import block_during_forks
+
 STOP_SIGNALS = (
     signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGXCPU,
 )  # fmt: skip
@@ -48,6 +50,7 @@ def _ignore_signals_from_first_fork() -> None:
             _install(number, handler or int(signal.SIG_DFL))
 
     os.register_at_fork(after_in_parent=in_parent, after_in_child=in_child)
+    block_during_forks(STOP_SIGNALS)  # A pool may terminate a child that has only just begun.
 
 
 if _is_fork_server():

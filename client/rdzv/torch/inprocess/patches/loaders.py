@@ -18,6 +18,7 @@ from torch.multiprocessing import get_sharing_strategy
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as Batches
 
+from rdzv.children import block_during_forks
 from rdzv.torch.inprocess.patches.fork_server import STOP_SIGNALS, protect_fork_server
 
 STOP = signal.SIGVTALRM
@@ -108,6 +109,7 @@ def _begin(own: Callable[[int], None] | None, number: int) -> None:
     libc.sigaction(STOP, action, None)
     for stop in (signal.SIGINT, *STOP_SIGNALS):  # The script's handler would save stale weights.
         _ignore(stop, signal.SIG_DFL if stop == signal.SIGTERM else signal.getsignal(stop))
+    block_during_forks(STOP_SIGNALS)
     threading.Thread(target=_end_with, args=(os.getppid(),), name="rdzv-watch", daemon=True).start()
     if own is not None:
         own(number)

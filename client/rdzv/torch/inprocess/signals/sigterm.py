@@ -4,9 +4,7 @@ The script must not see the stand-in. Many handlers call their predecessor if th
 nothing tells us whether they then expect to end or to go on. So `signal` shows it as `SIG_DFL`.
 """
 
-import os
 import signal
-import threading
 from types import FrameType
 from typing import Any, Protocol
 
@@ -49,19 +47,6 @@ def is_unhandled() -> bool:
 def has_handler() -> bool:
     """Return True if the script handles or ignores the signal."""
     return installed(signal.SIGTERM) not in (stand_in, signal.SIG_DFL)
-
-
-def block_during_forks() -> None:
-    """Until a child has dropped the link, it would report its own SIGTERM as the worker's."""
-    before = threading.local()
-
-    def block() -> None:
-        before.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-
-    def restore() -> None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before.mask)
-
-    os.register_at_fork(before=block, after_in_parent=restore, after_in_child=restore)
 
 
 def begin(listener: Listener) -> None:

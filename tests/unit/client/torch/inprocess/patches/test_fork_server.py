@@ -50,3 +50,25 @@ def test_only_the_fork_server_ignores_sigterm(
     (script := tmp_path / "train.py").write_text(SCRIPT)
     done = execute(sys.executable, str(script), how, handler)
     assert done.stdout == f"True {code} {code}\n", done.stderr
+
+
+HASTY = """
+import multiprocessing, os, signal
+
+if __name__ != "__main__":  # This runs in each child, before its handlers are restored.
+    os.register_at_fork(after_in_child=lambda: signal.raise_signal(signal.SIGTERM))
+import rdzv.torch.inprocess.patches.fork_server
+
+if __name__ == "__main__":
+    for _ in range(2):
+        process = multiprocessing.Process(target=int)
+        process.start()
+        process.join()
+        print(process.exitcode)
+"""
+
+
+def test_a_child_that_is_terminated_as_it_starts_does_not_lose_the_signal(tmp_path: Path) -> None:
+    (script := tmp_path / "train.py").write_text(HASTY)
+    done = execute(sys.executable, str(script))
+    assert done.stdout == "-15\n-15\n", done.stderr
