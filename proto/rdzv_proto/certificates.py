@@ -1,11 +1,11 @@
-"""Reads the dates of certificates. `ssl` shows them only for a peer that it has verified."""
+"""Reads the dates and names of certificates. `ssl` shows dates only for a verified peer."""
 
 import base64
 import re
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 _PEM = re.compile("-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----([^-]*)-----END")
 _SEQUENCE, _SHORT_TIME = 0x30, 0x17
@@ -31,6 +31,14 @@ def read(path: Path) -> list[Certificate]:
         return [_parse(base64.b64decode(block)) for block in blocks]
     except ValueError, IndexError:
         raise ValueError("it contains a damaged certificate") from None
+
+
+def names(decoded: dict[str, Any]) -> tuple[str, ...]:
+    """Return the DNS, address and URI names that `ssl` has decoded, or else the common name."""
+    kinds = ("DNS", "IP Address", "URI")
+    found = [value for kind, value in decoded.get("subjectAltName", ()) if kind in kinds]
+    common = (v for part in decoded.get("subject", ()) for k, v in part if k == "commonName")
+    return tuple(found or common)
 
 
 def first_expiry(chain: list[Certificate]) -> float:

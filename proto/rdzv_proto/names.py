@@ -45,3 +45,17 @@ def same_host(host: str, known: Sequence[str]) -> list[str]:
 def one_host(names: Collection[str]) -> bool:
     """Return True if all these names can belong to the same host."""
     return set(names) <= set(_short_forms(max(names, key=len, default="")))
+
+
+def speaks_for(names: tuple[str, ...], node_id: str) -> bool:
+    """Return True if the node id is one of a certificate's names, or was generated from one.
+
+    Wildcard names match nothing.
+    """
+    node_id = node_id.lower()
+    for name in (name.lower() for name in names):
+        if node_id.startswith(name):
+            rest = node_id[len(name) :]
+            if not rest or GENERATED_SUFFIX.fullmatch(rest):
+                return True
+    return False

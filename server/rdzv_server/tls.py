@@ -238,6 +238,7 @@ class ServerTls:
                 what, path = "client CA", self.client_ca
                 context.load_verify_locations(path)
                 context.verify_mode = ssl.CERT_REQUIRED
+                context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # It need not be a root.
                 context.ca_expires_at = certificates.last_expiry(path)
         except ssl.SSLError as error:
             if what == "key" and not _is_pem(self.cert):
@@ -264,21 +265,14 @@ def own_digest(ssl_object: Any) -> bytes:
 
 
 def peer_names(ssl_object: Any) -> tuple[str, ...] | None:
-    """Return the names in the client's certificate, or None if none was required.
-
-    The common name counts only if there are no DNS, address or URI names.
-    """
+    """Return the names in the client's certificate, or None if none was required."""
     if ssl_object is None or ssl_object.context.verify_mode is not ssl.CERT_REQUIRED:
         return None
     try:
         found = ssl_object.getpeercert() or {}
     except UnicodeDecodeError:  # A CA may sign any bytes. They name no node.
         return ()
-    kinds = ("DNS", "IP Address", "URI")
-    names = [value for kind, value in found.get("subjectAltName", ()) if kind in kinds]
-    if not names:
-        names = [v for part in found.get("subject", ()) for k, v in part if k == "commonName"]
-    return tuple(names)
+    return certificates.names(found)
 
 
 def _reason(error: ssl.SSLError) -> str:

@@ -166,6 +166,7 @@ class ClientTls:
 def context(credentials: Credentials) -> ssl.SSLContext:
     ctx = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # This verifies certificates and names.
     ctx.minimum_version = ssl.TLSVersion.TLSv1_3
+    ctx.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The authority need not be a root.
     ca = credentials.tls_ca or SYSTEM
     if ca == SYSTEM:
         ctx.load_default_certs(ssl.Purpose.SERVER_AUTH)

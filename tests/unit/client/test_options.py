@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from rdzv.options import CLIENT, NodeOptions, checked, host_name, unique_node_id
 from rdzv_proto import codec, limits
 from rdzv_proto.messages import Address, Fence, HelloNode, Join, Policy
-from rdzv_server.core.rules.rights import speaks_for
+from rdzv_proto.names import speaks_for
 from tests.unit.proto.strategies import often
 
 

@@ -18,6 +18,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from rdzv.credentials import Credentials
+from rdzv.engine import tls as client_tls
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server import tls
 from rdzv_server.reload import Reloadable, Reloader
@@ -137,6 +139,17 @@ def test_groups_that_this_openssl_lacks_are_left_out(
     monkeypatch.setattr(tls, "GROUPS", ("unknown", "P-256", "unheard-of"))
     server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
     assert shake(server, client_context(files))[0].group() == "secp256r1"
+
+
+def test_t4_an_issuing_authority_is_trusted_without_its_root_and_its_siblings(files: Files) -> None:
+    issuing, sibling = files.ca.create_child_ca(), files.ca.create_child_ca()
+    issuing.cert_pem.write_to_path(path := files.folder / "issuing.pem")
+    server = ServerTls(files.write("s.pem", issuing.issue_cert("server")), None, path).context
+    own = files.write("c.pem", issuing.issue_cert("node"))
+    client = client_tls.context(Credentials(tls_ca=str(path), tls_cert=str(own)))
+    assert tls.peer_names(shake(server, client)[1]) == ("node",)
+    with pytest.raises(ssl.SSLError):
+        shake(server, client_context(files, sibling.issue_cert("node")))
 
 
 def test_a_fifo_in_place_of_a_file_fails_a_reload_at_once(files: Files) -> None:

@@ -1,5 +1,7 @@
 """Runs the checks in order, prints them as they come, and chooses the exit code."""
 
+import os
+import ssl
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -18,8 +20,10 @@ from rdzv.cli.show import as_json
 from rdzv.credentials import shown
 from rdzv.engine import epochs, tls
 from rdzv.errors import GenerationEnded, RdzvError
+from rdzv_proto import certificates
 from rdzv_proto.auth import Grant, Scope
 from rdzv_proto.messages import ANY_SHARD
+from rdzv_proto.names import speaks_for
 
 
 class _Checklist:
@@ -134,6 +138,27 @@ def _check_settings(target: Target, run: str) -> Iterator[Finding]:
             for path, at in expiries.items():
                 whose = "this node's" if path == credentials.tls_cert else "the newest authority's"
                 yield server.check_expiry("TLS files", whose, at, fix)
+            if credentials.tls_cert:
+                yield _check_certificate_name(credentials.tls_cert)
+
+
+def _check_certificate_name(path: str) -> Finding:
+    """The server checks the name only when a node connects, and the doctor is none."""
+    try:
+        names = certificates.names(vars(ssl)["_ssl"]._test_decode_cert(path))
+    except ssl.SSLError, UnicodeDecodeError:
+        names = ()
+    given = os.environ.get(options.NODE_ID_VARIABLE)
+    node_id = given or options.unique_node_id(options.host_name(), bytes(16))
+    whose = f"the node id {given!r}" if given else f"the host name {options.host_name()!r}"
+    if speaks_for(names, node_id):
+        return Finding("certificate", "ok", f"it is for {whose}")
+    text = f"it is for {', '.join(names[:8]) or 'no name'}, not for {whose}"
+    fix = (
+        "With --tls-client-ca, the server refuses this node. "
+        f"Set {options.NODE_ID_VARIABLE} to a name of the certificate, or get one for this name."
+    )
+    return Finding("certificate", "warning", text, fix)
 
 
 def _check_run(admin: Admin, run: str) -> Iterator[Finding]:

@@ -9,7 +9,7 @@ from collections import Counter
 from rdzv_proto.auth import Grant, Scope, node_id_suffix
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import HelloNode, HelloWorker, Request
-from rdzv_proto.names import GENERATED_SUFFIX
+from rdzv_proto.names import speaks_for
 from rdzv_server.core.state.refusal import Refused
 from rdzv_server.core.state.runs import Run
 from rdzv_server.core.state.sessions import ConnectionState, Session
@@ -87,20 +87,6 @@ def visible_run(tables: Tables, grant: Grant, run_id: str) -> Run:
 
 def unknown_run(run_id: str) -> Refused:
     return Refused(ErrorCode.UNKNOWN_RUN, f"there is no run {run_id!r} on this server")
-
-
-def speaks_for(names: tuple[str, ...], node_id: str) -> bool:
-    """Return True if the node id is one of a certificate's names, or was generated from one.
-
-    Wildcard names match nothing.
-    """
-    node_id = node_id.lower()
-    for name in (name.lower() for name in names):
-        if node_id.startswith(name):
-            rest = node_id[len(name) :]
-            if not rest or GENERATED_SUFFIX.fullmatch(rest):
-                return True
-    return False
 
 
 def check_worker_token(tables: Tables, hello: HelloWorker) -> None:

@@ -12,6 +12,7 @@ from multiprocessing import forkserver
 from typing import Any
 
 from rdzv.children import block_during_forks
+from rdzv.torch.inprocess import channel
 
 STOP_SIGNALS = (
     signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGXCPU,
@@ -53,5 +54,5 @@ def _ignore_signals_from_first_fork() -> None:
     block_during_forks(STOP_SIGNALS)  # A pool may terminate a child that has only just begun.
 
 
-if _is_fork_server():
+if channel.VARIABLE in os.environ and _is_fork_server():
     _ignore_signals_from_first_fork()

@@ -115,6 +115,28 @@ def test_the_dates_of_the_authority_and_of_the_nodes_certificate_are_checked(
     assert [row["result"] for row in rows if row["check"] == "TLS files"] == [result] * 2
 
 
+@pytest.mark.parametrize(
+    ("name", "node_id", "result"),
+    [
+        ("gpu-7", "", "ok"),
+        ("gpu-7.example", "", "warning"),
+        ("gpu-7.example", "gpu-7.example", "ok"),
+        ("gpu-7", "pod-0", "warning"),
+    ],
+)
+def test_the_nodes_certificate_must_have_its_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, node_id: str, result: str
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "gpu-7")
+    authority, cert = Authority(tmp_path), tmp_path / "node.pem"
+    authority.ca.issue_cert(name).private_key_and_cert_chain_pem.write_to_path(cert)
+    cert.chmod(0o600)
+    line = f"--server 127.0.0.1:1 --tls-ca {authority.file} --tls-cert {cert} doctor -o json"
+    output = CliRunner(env={"RDZV_NODE_ID": node_id}).invoke(commands.command, line).output
+    rows = json.loads(output)["checks"]
+    assert [row["result"] for row in rows if row["check"] == "certificate"] == [result]
+
+
 def test_the_authority_that_the_server_uses_is_checked_although_a_newer_one_is_trusted(
     tmp_path: Path,
 ) -> None:

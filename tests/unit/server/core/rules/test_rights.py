@@ -8,8 +8,8 @@ import pytest
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope
 from rdzv_proto.errors import ErrorCode
+from rdzv_proto.names import speaks_for
 from rdzv_server.core.events import Authenticated, AuthFailed
-from rdzv_server.core.rules.rights import speaks_for
 from rdzv_server.core.settings import Settings
 from tests.lab import Lab, Wire, code, expect, policy
 from tests.unit.proto.tcpstore_bytes import HELLO

@@ -2,10 +2,14 @@
 
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from rdzv.torch.inprocess import channel
 from tests.kit.processes import execute
+
+WORKER: Any = {channel.VARIABLE: ""}
 
 SCRIPT = """
 import multiprocessing, os, signal, sys, time
@@ -48,7 +52,7 @@ def test_only_the_fork_server_ignores_sigterm(
     tmp_path: Path, how: str, handler: str, code: int
 ) -> None:
     (script := tmp_path / "train.py").write_text(SCRIPT)
-    done = execute(sys.executable, str(script), how, handler)
+    done = execute(sys.executable, str(script), how, handler, **WORKER)
     assert done.stdout == f"True {code} {code}\n", done.stderr
 
 
@@ -70,5 +74,5 @@ if __name__ == "__main__":
 
 def test_a_child_that_is_terminated_as_it_starts_does_not_lose_the_signal(tmp_path: Path) -> None:
     (script := tmp_path / "train.py").write_text(HASTY)
-    done = execute(sys.executable, str(script))
+    done = execute(sys.executable, str(script), **WORKER)
     assert done.stdout == "-15\n-15\n", done.stderr
