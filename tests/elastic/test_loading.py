@@ -53,16 +53,18 @@ def test_a_busy_loader_ends_with_its_worker(cluster: Cluster) -> None:
     until(lambda: not alive(pid), TIMEOUT_S, "the loader ends")
 
 
-@pytest.mark.parametrize("to_all", [True, False])
-def test_a_stuck_loader_does_not_hold_up_the_save_after_sigterm(
-    cluster: Cluster, to_all: bool
+@pytest.mark.parametrize(
+    ("to_all", "number"), [(True, signal.SIGTERM), (False, signal.SIGTERM), (False, signal.SIGINT)]
+)
+def test_a_stuck_loader_does_not_hold_up_the_save_after_a_signal(
+    cluster: Cluster, to_all: bool, number: int
 ) -> None:
     node = add(Job(cluster, "1"), "leaves_a_stuck_loader")
     node.wait_for("hangs")
     if to_all:
-        signal_host(node, signal.SIGTERM)
+        signal_host(node, number)
     else:
-        kill(node.pid, signal.SIGTERM)
+        kill(node.pid, number)
     node.error()
     assert node.events("saved")
 
@@ -99,6 +101,14 @@ if __name__ != "__main__":
     if sys.argv[1] == "inits":
         torch.distributed.init_process_group("gloo")
 
+class Samples(list):
+    def __reduce__(self):
+        return unpickle, ()
+
+def unpickle():
+    signal.raise_signal(signal.SIGTERM)
+    return [0]
+
 def begin(number):
     signal.raise_signal(signal.SIGUSR1)
 
@@ -107,7 +117,8 @@ if __name__ == "__main__":
         with world:
             optimizer.step()
             list(torch.utils.data.DataLoader(
-                [0], num_workers=1, worker_init_fn=begin, multiprocessing_context=sys.argv[2]
+                Samples([0]), num_workers=1, worker_init_fn=begin,
+                multiprocessing_context=sys.argv[2],
             ))
 """
 

@@ -293,17 +293,16 @@ class Backlog:
 
     def unpin(self, answers: list[Answer]) -> None:
         """Stop counting answers that will never be sent."""
-
-        def step() -> None:
-            self.pinned.change(answers.pop(), -1)
-            if answers:
-                self._pace.spend_later(self._share, step)
-
         left = UNPINNED_AT_ONCE_MAX
         while answers and (left := left - 1 - len(_values(answers[-1]))) >= 0:
             self.pinned.change(answers.pop(), -1)
         if answers:
-            self._pace.spend_later(self._share, step)
+            self._pace.spend_later(self._share, partial(self._unpin_next, answers))
+
+    def _unpin_next(self, answers: list[Answer]) -> None:
+        self.pinned.change(answers.pop(), -1)
+        if answers:
+            self._pace.spend_later(self._share, partial(self._unpin_next, answers))
 
     def wait_for_bulk(self, step: Action) -> None:
         """Queue a bulk write. A run holds one place in the shared queue, so runs take turns."""
