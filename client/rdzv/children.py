@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable, Collection
 
 Read = Callable[[], dict[str, str]]
-Call = tuple[Callable[..., object], tuple[object, ...]]
 
 
 def pass_on(subject: str, read: Read) -> None:
@@ -19,16 +18,8 @@ def pass_on(subject: str, read: Read) -> None:
 
     A fork server would give it those of its own start.
     """
-    run_in_children(subject, lambda: (_adopt, (read(),)))
-
-
-def run_in_children(subject: str, choose: Callable[[], Call]) -> None:
-    """Have each later child make the call that `choose` returns when that child is started.
-
-    It does so before it unpickles its arguments. A child of a plain fork does not.
-    """
     # multiprocessing pickles the parent's `_config` for each child.
-    getattr(multiprocessing.current_process(), "_config", {})[f"rdzv_{subject}"] = _Pickled(choose)
+    getattr(multiprocessing.current_process(), "_config", {})[f"rdzv_{subject}"] = _Variables(read)
 
 
 def is_importing_main() -> bool:
@@ -65,12 +56,12 @@ def block_during_forks(signals: Collection[int]) -> None:
     os.register_at_fork(before=block, after_in_parent=restore, after_in_child=restore)
 
 
-class _Pickled:
-    def __init__(self, choose: Callable[[], Call]) -> None:
-        self._choose = choose
+class _Variables:
+    def __init__(self, read: Read) -> None:
+        self._read = read
 
-    def __reduce__(self) -> Call:
-        return self._choose()
+    def __reduce__(self) -> tuple[object, ...]:
+        return _adopt, (self._read(),)
 
 
 def _adopt(variables: dict[str, str]) -> None:

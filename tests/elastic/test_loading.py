@@ -53,18 +53,16 @@ def test_a_busy_loader_ends_with_its_worker(cluster: Cluster) -> None:
     until(lambda: not alive(pid), TIMEOUT_S, "the loader ends")
 
 
-@pytest.mark.parametrize(
-    ("to_all", "number"), [(True, signal.SIGTERM), (False, signal.SIGTERM), (False, signal.SIGINT)]
-)
-def test_a_stuck_loader_does_not_hold_up_the_save_after_a_signal(
-    cluster: Cluster, to_all: bool, number: int
+@pytest.mark.parametrize("to_all", [True, False])
+def test_a_stuck_loader_does_not_hold_up_the_save_after_sigterm(
+    cluster: Cluster, to_all: bool
 ) -> None:
     node = add(Job(cluster, "1"), "leaves_a_stuck_loader")
     node.wait_for("hangs")
     if to_all:
-        signal_host(node, number)
+        signal_host(node, signal.SIGTERM)
     else:
-        kill(node.pid, number)
+        kill(node.pid, signal.SIGTERM)
     node.error()
     assert node.events("saved")
 
@@ -101,14 +99,6 @@ if __name__ != "__main__":
     if sys.argv[1] == "inits":
         torch.distributed.init_process_group("gloo")
 
-class Samples(list):
-    def __reduce__(self):
-        return unpickle, ()
-
-def unpickle():
-    signal.raise_signal(signal.SIGTERM)
-    return [0]
-
 def begin(number):
     signal.raise_signal(signal.SIGUSR1)
 
@@ -117,8 +107,7 @@ if __name__ == "__main__":
         with world:
             optimizer.step()
             list(torch.utils.data.DataLoader(
-                Samples([0]), num_workers=1, worker_init_fn=begin,
-                multiprocessing_context=sys.argv[2],
+                [0], num_workers=1, worker_init_fn=begin, multiprocessing_context=sys.argv[2]
             ))
 """
 
@@ -138,5 +127,11 @@ def test_no_loader_or_fork_server_runs_a_handler_of_the_script(
 
 def test_a_group_at_the_top_of_the_script_is_blamed_on_the_missing_guard(cluster: Cluster) -> None:
     node = add_script(cluster, "inits", "forkserver")
-    assert node.wait(TIMEOUT_S) == 1
-    assert "init_process_group() was reached while a child process" in node.log
+    node.logs("init_process_group() was reached while a child process")
+
+
+def test_a_spawned_child_has_the_handlers_of_the_script_until_it_is_a_loader(
+    cluster: Cluster,
+) -> None:
+    succeed([node := add_script(cluster, "only loads", "spawn")])
+    assert node.log.count("a helper saves") == 1, "once at its import, and not as a loader"

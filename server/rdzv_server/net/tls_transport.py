@@ -361,5 +361,4 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def _fail(self, error: OSError) -> None:
         self._error = error.with_traceback(None)  # A cycle would keep OpenSSL's buffers alive.
         self._shaken.set()
-        self._send()  # OpenSSL's alert tells the client why.
         self.abort()

@@ -30,7 +30,7 @@ def protect_fork_server() -> None:
     _server._preload_modules = [*_server._preload_modules, __name__]
 
 
-def _is_fork_server() -> bool:
+def is_fork_server() -> bool:
     """Its children have the same command line, but also the pipe that keeps it alive."""
     is_forked = _server._forkserver_alive_fd is not None
     return "multiprocessing.forkserver import main" in " ".join(sys.orig_argv) and not is_forked
@@ -54,5 +54,5 @@ def _ignore_signals_from_first_fork() -> None:
     block_during_forks(STOP_SIGNALS)  # A pool may terminate a child that has only just begun.
 
 
-if channel.VARIABLE in os.environ and _is_fork_server():
+if channel.VARIABLE in os.environ and is_fork_server():
     _ignore_signals_from_first_fork()

@@ -18,10 +18,8 @@ from torch.multiprocessing import get_sharing_strategy
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter as Batches
 
-from rdzv.children import Call, block_during_forks, run_in_children
+from rdzv.children import block_during_forks
 from rdzv.torch.inprocess.patches.fork_server import STOP_SIGNALS, protect_fork_server
-
-IGNORED = (signal.SIGINT, *STOP_SIGNALS)
 
 STOP = signal.SIGVTALRM
 """Takes the place of the SIGTERM with which a worker ends its own loader. No scheduler sends it."""
@@ -51,14 +49,7 @@ class _Protected:
 def protect_loaders(is_leaving: Callable[[], bool]) -> None:
     """Let the loaders that start from now on ignore the signals that stop a job."""
     protect_fork_server()
-    start, starting = Batches.__init__, set[int]()
-
-    def hold_signals() -> Call:
-        """A loader may unpickle its dataset for seconds before it gets to `_begin`."""
-        held = IGNORED if threading.get_ident() in starting else ()
-        return signal.pthread_sigmask, (signal.SIG_BLOCK, held)
-
-    run_in_children("loader", hold_signals)
+    start = Batches.__init__
 
     @functools.wraps(start)
     def start_protected(batches: Batches, loader: Any) -> None:
@@ -66,10 +57,8 @@ def protect_loaders(is_leaving: Callable[[], bool]) -> None:
             start(batches, loader)
             return
         try:
-            starting.add(threading.get_ident())
             start(batches, _Protected(loader))
         finally:
-            starting.discard(threading.get_ident())
             for process in getattr(batches, "_workers", ()):
                 popen: Any = weakref.proxy(process._popen)  # A cycle would keep the pipes open.
                 popen.terminate = functools.partial(_stop, popen)
@@ -118,10 +107,9 @@ def _begin(own: Callable[[int], None] | None, number: int) -> None:
     libc, action = ctypes.CDLL(None), ctypes.create_string_buffer(SIGACTION_BYTES)
     libc.sigaction(signal.SIGTERM, None, action)
     libc.sigaction(STOP, action, None)
-    for stop in IGNORED:  # The script's handler would save stale weights.
+    for stop in (signal.SIGINT, *STOP_SIGNALS):  # The script's handler would save stale weights.
         _ignore(stop, signal.SIG_DFL if stop == signal.SIGTERM else signal.getsignal(stop))
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, IGNORED)
-    block_during_forks(IGNORED)
+    block_during_forks(STOP_SIGNALS)
     threading.Thread(target=_end_with, args=(os.getppid(),), name="rdzv-watch", daemon=True).start()
     if own is not None:
         own(number)

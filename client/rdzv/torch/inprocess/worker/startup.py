@@ -6,16 +6,17 @@ A script may load its data for minutes before it reaches the loop, and wrap its 
 import functools
 import multiprocessing.util
 import os
+import sys
 from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from rdzv import worker
-from rdzv.children import is_importing_main, require_main_guard
+from rdzv.children import is_importing_main
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.patches.compiled import watch_compiler
-from rdzv.torch.inprocess.patches.fork_server import protect_fork_server
+from rdzv.torch.inprocess.patches.fork_server import is_fork_server, protect_fork_server
 from rdzv.torch.inprocess.patches.wrapping import watch_models
 from rdzv.torch.inprocess.signals.warm_up import guard_handlers
 
@@ -42,15 +43,21 @@ def _watch_script() -> None:
 
 def _watch_helper() -> None:
     """A worker's child runs the top of the script, with a model that is never trained."""
-    if not os.environ[channel.VARIABLE]:  # The worker has begun its loop.
+    # Before the loop it is guarded already. Any other child lives on, and needs its handlers.
+    if is_fork_server() and not os.environ[channel.VARIABLE]:
         guard_handlers()
     meet = vars(c10d)["rendezvous"]
 
-    def meet_unless_importing(*args: Any, **kwargs: Any) -> Any:
-        require_main_guard("init_process_group()")
+    def warn_and_meet(*args: Any, **kwargs: Any) -> Any:
+        if is_importing_main():  # It may work, and otherwise torch's error hides the cause.
+            sys.stderr.write(
+                "rdzv: init_process_group() was reached while a child process, such as a "
+                "DataLoader's, imported the main file. Move that call and the training below "
+                '`if __name__ == "__main__":`\n'
+            )
         return meet(*args, **kwargs)
 
-    vars(c10d)["rendezvous"] = meet_unless_importing
+    vars(c10d)["rendezvous"] = warn_and_meet
 
 
 def _prepare_child(_: object) -> None:
