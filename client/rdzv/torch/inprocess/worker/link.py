@@ -22,7 +22,6 @@ from types import FrameType
 from typing import Any, Literal, NoReturn
 
 from rdzv import children, interfaces, worker
-from rdzv.children import block_during_forks
 from rdzv.engine import forks
 from rdzv.engine.latch import SIGNAL_LOOK_S
 from rdzv.exits import is_within_handler
@@ -364,7 +363,8 @@ class Link:
         self._hears_signals = self._take_wakeups() != "other"
         if not self._hears_signals:
             return
-        block_during_forks({signal.SIGTERM})  # A new child would report its own as the worker's.
+        # Until a child has dropped the link, it would report its own SIGTERM as the worker's.
+        children.block_during_forks({signal.SIGTERM})
         sigterm.begin(self)
         if signal.getsignal(INTERRUPT) is signal.SIG_DFL and not is_handled_in_c(INTERRUPT):
             signal.signal(INTERRUPT, self._on_interrupt)
