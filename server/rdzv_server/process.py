@@ -23,6 +23,7 @@ from rdzv_server import log
 from rdzv_server.background import in_thread
 from rdzv_server.config import Config
 from rdzv_server.core.durable.restoring import UnreadableError
+from rdzv_server.core.events import CertificateRefused
 from rdzv_server.core.rules import silence
 from rdzv_server.core.settings import Identity
 from rdzv_server.core.state.tables import Tables
@@ -258,6 +259,7 @@ class Term:
             [sock.dup() for sock in resources.sockets], server.protocol, self._admission,
             self._throttle.report, tls=None if tls is None else lambda: tls.context,
             behind=server.behind, busy=_BUSY, pace=server.pace,
+            refused=lambda host, reason: server.handle(CertificateRefused(host, reason)),
         )  # fmt: skip
         acceptor.start()
         self._status = f"serving on {host_port(self._config.host, resources.port)}"

@@ -10,6 +10,7 @@ import pytest
 import trustme
 
 from rdzv import Client
+from rdzv.cli.verdict import diagnosis
 from rdzv.credentials import Credentials
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server.tls import RECORDS_MAX
@@ -20,6 +21,7 @@ from tests.kit.keys import Keys
 from tests.kit.peer import Peer
 from tests.kit.processes import succeed
 from tests.kit.server import Server, refusal
+from tests.kit.wait import TIMEOUT_S, until
 
 PAST = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 EXPIRED: dict[str, Any] = {"not_before": PAST, "not_after": PAST + datetime.timedelta(days=30)}
@@ -150,6 +152,31 @@ def test_t4_a_reload_rotates_the_certificate(cluster: Cluster, encrypted: Encryp
     assert serial(server, keys.ca_file, own) != before
     assert node.ask("set", key="k", value="v")["good"]
     assert node.number == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("refuser", ["the server", "the node"])
+def test_the_status_names_a_node_that_a_certificate_keeps_out_after_a_restart(
+    cluster: Cluster, refuser: str
+) -> None:
+    keys, other = Keys(cluster.folder), trustme.CA()
+    clients, trusted = cluster.folder / "clients.pem", cluster.folder / "trusted.pem"
+    for path in (clients, trusted):
+        path.write_bytes(keys.ca_file.read_bytes() + other.cert_pem.bytes())
+    server = cluster.durable_server(
+        "--tls-cert", str(keys.cert(*SERVER_NAMES)), "--tls-client-ca", str(clients),
+        credentials=Credentials(**keys.node("operator")),
+    )  # fmt: skip
+    own = {"tls_ca": str(trusted), "tls_cert": str(keys.cert("node-3", ca=other))}
+    cluster.node(server, "job", node_id="node-3", **own).joined(1)
+    if refuser == "the server":
+        clients.write_bytes(keys.ca_file.read_bytes())
+    else:
+        trusted.write_bytes(other.cert_pem.bytes())
+    server.restart()
+    (row,) = until(lambda: diagnosis(server.status("job")).refused, TIMEOUT_S, "the refusal")
+    assert (row.node, row.peer) == ("node-3", "127.0.0.1")
+    assert ("verify failed" if refuser == "the server" else "unknown ca") in row.reason
 
 
 @pytest.mark.slow

@@ -318,6 +318,8 @@ def _on_process_event(tables: Tables, event: events.ProcessEvent) -> None:
             sessions.set_read_only(tables, reason)
         case events.ProcessHealth():
             tables.health = event
+        case events.CertificateRefused(peer_host, reason):
+            tables.refused_certificates.add(tables.t, peer_host, reason)
         case events.TokensRemoved(removed):
             rights.report_removed(tables, removed)
         case events.WakeMore(run_id):

@@ -53,6 +53,13 @@ class AuthFailed(Struct, frozen=True):
     reason: str = ""
 
 
+class CertificateRefused(Struct, frozen=True):
+    """A TLS handshake failed for the client's certificate. Only the address tells who that was."""
+
+    peer_host: str
+    reason: str
+
+
 class TokensRemoved(Struct, frozen=True):
     """A reload has removed the tokens with these key ids."""
 
@@ -159,7 +166,9 @@ class StoreLost(Struct, frozen=True):
 ConnectionEvent = (
     Opened | VersionAgreed | Authenticated | AuthFailed | PeerActive | SocketClosed | Lost
 )
-ProcessEvent = AcceptBacklog | StorageTrouble | ProcessHealth | TokensRemoved | WakeMore
+ProcessEvent = (
+    AcceptBacklog | CertificateRefused | StorageTrouble | ProcessHealth | TokensRemoved | WakeMore
+)
 StoreEvent = StoreReceived | StoreOpened | StoreLost | ListenerOpened | ListenerFailed
 Event = Received | ConnectionEvent | ProcessEvent | StoreEvent
 

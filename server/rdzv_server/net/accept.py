@@ -168,6 +168,7 @@ class Acceptor:
         busy: is sent to plain connections that are turned away.
         turns: is shared with other ports, so that a flood of them all cannot crowd out this loop.
         shut_out: returns True for a host whose connection is closed at once, and takes no place.
+        refused: is called with the host and the reason when a client's certificate is refused.
     """
 
     def __init__(
@@ -184,13 +185,14 @@ class Acceptor:
         handshake_s: float = HANDSHAKE_S,
         turns: SharedTurns | None = None,
         shut_out: Callable[[str], bool] | None = None,
+        refused: Callable[[str, str], None] = lambda host, reason: None,
     ) -> None:
         self._sockets = deque(sockets)
         self._protocol = protocol
         self._admission = admission
         self._report = report
         self._tls, self._verifiers = tls, Verifiers(self._stuck)
-        self._busy, self._shut_out = busy, shut_out
+        self._busy, self._shut_out, self._refused = busy, shut_out, refused
         self._on_behind = behind
         self._behind: asyncio.TimerHandle | None = None
         """This timer runs while connections wait in the listen backlog."""
@@ -443,12 +445,12 @@ class Acceptor:
         peer.abort()
 
     def _attach(self, peer: Abortable, sock: socket.socket, address: object) -> None:
-        task = self._loop.create_task(self._arrive(peer, sock, shown(address)))
+        task = self._loop.create_task(self._arrive(peer, sock, address))
         self._arriving[peer] = task
         self._untouched[peer] = sock
         task.add_done_callback(partial(self._arrived, peer))
 
-    async def _arrive(self, peer: Abortable, sock: socket.socket, name: str) -> None:
+    async def _arrive(self, peer: Abortable, sock: socket.socket, address: object) -> None:
         """Attach a socket to its protocol, after the TLS handshake if there is one."""
         try:
             if self._tls is None:
@@ -463,11 +465,13 @@ class Acceptor:
             if failure is None:
                 return
             reason = _reason(failure)
+            if _is_for_certificate(failure):
+                self._refused(host_of(address), reason)
         except OSError as error:
             reason = _reason(error)
         self._admission.closed(peer)
         if self._tls is not None:
-            self._report("handshake_failed", "warning", {"peer": name, "reason": reason})
+            self._report("handshake_failed", "warning", {"peer": shown(address), "reason": reason})
 
     async def _connect(self, peer: Abortable, protocol: asyncio.Protocol) -> None:
         sock, self._attaching[peer] = self._untouched.pop(peer), False
@@ -566,3 +570,9 @@ def _reason(error: OSError) -> str:
     if isinstance(error, ssl.SSLError):
         return (error.reason or str(error)).replace("_", " ").lower()
     return error.strerror or str(error)
+
+
+def _is_for_certificate(error: OSError) -> bool:
+    """True if the server has refused the client's certificate, or the client has refused ours."""
+    reason = getattr(error, "reason", None) or ""
+    return "CERTIFICATE" in reason or reason.endswith("UNKNOWN_CA")

@@ -205,6 +205,7 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
             fence=record.fence, rank=record.rank, token_hash=record.token_hash,
             worker_hashes=tuple(record.worker_hashes), domain=record.domain,
         )  # fmt: skip
+        session.first_host = record.first_host
         session.heard_at = session.dropped_at = tables.t
         session.recover_until = tables.t + max(session.lease_s, recovery_s)
         tables.add_session(session)

@@ -294,6 +294,7 @@ def _session(session: Session) -> records.StoredSession:
         lease_s=session.lease_s,
         client=session.client,
         domain=session.domain,
+        first_host=session.first_host,
         acknowledged=0,
         fence=session.fence,
         rank=session.rank,

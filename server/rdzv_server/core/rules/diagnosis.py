@@ -42,12 +42,15 @@ class _Missing(NamedTuple):
 def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagnosis:
     """Diagnose a run, which may be forgotten already. Lists are cut unless it is to be `whole`."""
     run, change = tables.runs.get(run_id), tables.histories.current(run_id)
+    refused = refused_nodes.of_run(tables, run_id)
+    if whole:
+        refused += refused_nodes.with_certificates(tables, run)
     found = Diagnosis(
         code=Reason.KEYS_ONLY.code,
         change=change,
         age_ms=0 if change is None else max(0, tables.wall_ms - change.at_ms),
         recent_restarts=_recent_restarts(tables, run_id),
-        refused=refused_nodes.of_run(tables, run_id)[: None if whole else REFUSED_LISTED_MAX],
+        refused=refused[: None if whole else REFUSED_LISTED_MAX],
     )
     if run is None or not (run.forming or run.live):
         if change is not None:

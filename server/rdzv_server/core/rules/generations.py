@@ -429,8 +429,8 @@ def session_expired(tables: Tables, session: Session) -> None:
 
 
 def _why_lost(tables: Tables, session: Session) -> str:
-    if session.suspect and session.locked_out:
-        return "its connection closed, and its next one was refused for its credentials"
+    if refusal := refused_nodes.why_kept_out(tables, session):
+        return f"its connection closed, and {refusal}"
     if session.suspect and not session.seen_since_start:
         return "the server restarted, and it did not come back"
     if session.suspect:

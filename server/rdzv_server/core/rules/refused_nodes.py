@@ -17,6 +17,8 @@ from rdzv_proto.messages import AnyRequest, Error, HelloNode, Join, Policy, Refu
 from rdzv_proto.names import label
 from rdzv_server.core.events import AuthFailed
 from rdzv_server.core.rules import words
+from rdzv_server.core.state.refused_nodes import NODES_PER_RUN_MAX
+from rdzv_server.core.state.runs import Run
 from rdzv_server.core.state.sessions import ConnectionState, Session
 from rdzv_server.core.state.tables import Tables
 
@@ -84,6 +86,36 @@ def authenticated(tables: Tables, session: Session) -> None:
 
 def of_run(tables: Tables, run_id: str) -> list[RefusedNode]:
     return tables.refused.show(tables.t, run_id) + tables.strangers.show(tables.t, run_id)
+
+
+def why_kept_out(tables: Tables, session: Session) -> str:
+    """Say why a session could not reconnect, if the server has refused it."""
+    if session.suspect and session.locked_out:
+        return "its next one was refused for its credentials"
+    row = _certificate_of(tables, session)
+    return "" if row is None else row.reason
+
+
+def _certificate_of(tables: Tables, session: Session) -> RefusedNode | None:
+    """Return the refusal of a certificate from a session's address since its connection closed."""
+    if session.dropped_at is None:
+        return None
+    host = session.peer_host or session.first_host
+    if (found := tables.refused_certificates.since(host, session.dropped_at)) is None:
+        return None
+    return RefusedNode(
+        run=session.run_id, node=label(session), peer=host, code=ErrorCode.UNAUTHENTICATED,
+        reason=f"a TLS handshake from its address failed: {found.reason}",
+        age_ms=round(1000 * (tables.t - found.at)),
+    )  # fmt: skip
+
+
+def with_certificates(tables: Tables, run: Run | None) -> list[RefusedNode]:
+    """Return the members that seem to be kept out by their certificates."""
+    if run is None or not tables.refused_certificates:
+        return []
+    rows = (_certificate_of(tables, member.session) for member in run.members.values())
+    return list(islice(filter(None, rows), NODES_PER_RUN_MAX))
 
 
 def summary(tables: Tables, run_id: str) -> str:

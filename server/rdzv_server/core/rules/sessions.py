@@ -82,7 +82,7 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
         session = None
     resumed = session is not None
     if session is None:
-        session = _open(tables, Role.NODE, hello)
+        session = _open(tables, Role.NODE, hello, connection.peer_host)
         tables.fence_lost_predecessor(*key, hello.incarnation)
         session.name, session.domain = hello.name, hello.domain
         tables.nodes[key] = session
@@ -115,7 +115,7 @@ def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker
     resumed = session is not None
     if session is None:
         descriptors.check_room(tables, hello.run)
-        session = _open(tables, Role.WORKER, hello)
+        session = _open(tables, Role.WORKER, hello, connection.peer_host)
         session.fence, session.rank = hello.fence, hello.rank
         tables.workers[key] = session
         run.add_worker(session)
@@ -355,7 +355,7 @@ def _forget_address(run: Run, session: Session) -> None:
         generation.store.hosts = None
 
 
-def _open(tables: Tables, role: Role, hello: HelloNode | HelloWorker) -> Session:
+def _open(tables: Tables, role: Role, hello: HelloNode | HelloWorker, host: str) -> Session:
     run_id, node_id = hello.run, hello.node_id
     account = tables.accounts.get(run_id)
     if account is not None and account.sessions[role.value] >= limits.SESSIONS_PER_RUN_MAX:
@@ -374,6 +374,7 @@ def _open(tables: Tables, role: Role, hello: HelloNode | HelloWorker) -> Session
         incarnation=hello.incarnation,
         lease_s=min(max(hello.lease_ms / 1000, settings.lease_s_min), settings.lease_s_max),
         opened_at=tables.t,
+        first_host=host,
         client=hello.client,
     )
     tables.add_session(session)

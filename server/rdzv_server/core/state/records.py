@@ -58,6 +58,7 @@ class StoredSession(_Stored, frozen=True):
     worker_hashes: list[tuple[int, bytes]]
     member: StoredMember | None = None
     domain: str = ""
+    first_host: str = ""
 
 
 class StoredMember(_Stored, frozen=True):

@@ -1,7 +1,9 @@
 """The nodes that were refused lately. They are only shown in the status, and are not stored."""
 
+from collections import OrderedDict
 from collections.abc import Container, Iterator
 from itertools import chain
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,6 +20,9 @@ NODES_PER_OLDER_RUN_MAX = 4
 
 SHOWN_S = 3_600.0
 """This is several times the default join timeout."""
+
+HOSTS_MAX = 16_384
+"""This many addresses with a refused certificate are more than the largest world, and take 5 MB."""
 
 _Nodes = dict[str, tuple[float, RefusedNode]]
 
@@ -63,3 +68,30 @@ class RefusedNodes:
 
     def _nodes(self, run_id: str) -> _Nodes:
         return self._recent.get(run_id) or self._older.get(run_id, {})
+
+
+class RefusedCertificate(NamedTuple):
+    """When the server last refused a certificate from an address, and why."""
+
+    at: float
+    reason: str
+
+
+class RefusedCertificates:
+    """The latest refusal of a certificate, by the address from which it came."""
+
+    def __init__(self) -> None:
+        self._hosts: OrderedDict[str, RefusedCertificate] = OrderedDict()
+
+    def __bool__(self) -> bool:
+        return bool(self._hosts)
+
+    def add(self, now: float, host: str, reason: str) -> None:
+        self._hosts[host] = RefusedCertificate(now, reason)
+        self._hosts.move_to_end(host)
+        if len(self._hosts) > HOSTS_MAX:
+            self._hosts.popitem(last=False)
+
+    def since(self, host: str, start: float) -> RefusedCertificate | None:
+        found = self._hosts.get(host)
+        return found if found is not None and found.at >= start else None

@@ -93,6 +93,8 @@ class Session:
     old_input: OldInput | None = None
     queued_at: float = -math.inf
     """When its requests last had to wait in the server."""
+    first_host: str = ""
+    """The address from which it was opened. Unlike the next two, it survives a restart."""
     peer_host: str = ""
     local_host: str = ""
     grant: Grant = EVERYTHING

@@ -30,7 +30,7 @@ from rdzv_server.core.state.history import Histories
 from rdzv_server.core.state.keys import KeySpace
 from rdzv_server.core.state.quotas import Account, BoundedTable
 from rdzv_server.core.state.refusal import Refused
-from rdzv_server.core.state.refused_nodes import RefusedNodes
+from rdzv_server.core.state.refused_nodes import RefusedCertificates, RefusedNodes
 from rdzv_server.core.state.runs import Generation, Phase, Run, keys_of_run
 from rdzv_server.core.state.sessions import ConnectionState, Member, Role, Session
 from rdzv_server.core.state.tcpstore import Store, StoreClient
@@ -193,8 +193,9 @@ class Tables:
         self.superseded: set[tuple[str, str, bytes]] = set()
         """The (run, node, incarnation) of each fenced session. It may never come back."""
         self.runs: dict[str, Run] = {}
-        self.histories, self.refused, self.strangers = Histories(), RefusedNodes(), RefusedNodes()
-        self.ids_seen = SeenIds()
+        self.histories, self.ids_seen = Histories(), SeenIds()
+        self.refused, self.strangers = RefusedNodes(), RefusedNodes()
+        self.refused_certificates = RefusedCertificates()
         self.tombstones: OrderedDict[str, int] = OrderedDict()
         self.generation_floor = self.listener_last = self.round_last = 0
         self.later_epoch = 0
@@ -215,8 +216,7 @@ class Tables:
         """None if the server stores nothing."""
         self.read_only = ""
         """The reason why the storage takes no writes. It is empty while the storage works."""
-        self.accepting = Accepting()
-        self.totals = Totals()
+        self.accepting, self.totals = Accepting(), Totals()
         self.denied = 0
         """The number of failed authentications."""
 

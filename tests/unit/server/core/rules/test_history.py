@@ -8,10 +8,11 @@ from rdzv_proto.auth import EVERYTHING
 from rdzv_proto.bounds import fit
 from rdzv_proto.errors import ErrorCode
 from rdzv_server.core.durable import restoring
-from rdzv_server.core.events import Authenticated, AuthFailed, StorageTrouble
+from rdzv_server.core.events import Authenticated, AuthFailed, CertificateRefused, StorageTrouble
 from rdzv_server.core.rules import history
 from rdzv_server.core.settings import Settings
 from rdzv_server.core.state import history as limits_of
+from rdzv_server.core.state.refused_nodes import HOSTS_MAX
 from tests.lab import EPOCH, RUN, Lab, Node, beat_all, code, expect, policy, some
 
 TORCHRUN = msg.Launch(script="train.py")
@@ -297,6 +298,40 @@ def test_a_node_whose_token_was_revoked_does_not_look_dead(lab: Lab, own: bool) 
     lab.handle(AuthFailed(hello=hello, peer_host=b.peer, reason="wrong token"))
     lab.advance(2)
     assert ("refused for its credentials" in entries(lab)[0].reason) is own
+
+
+@pytest.mark.parametrize("restart", [False, True], ids=["a cut", "a restart of the server"])
+@pytest.mark.parametrize("refusal", ["its own", "an earlier one", "that of another address"])
+def test_a_node_whose_certificate_is_refused_does_not_look_dead(
+    lab: Lab, refusal: str, restart: bool
+) -> None:
+    a, b = lab.node("a"), lab.node("b", peer="10.0.0.2")
+    for node in (a, b):
+        node.join()
+    host = "10.6.6.6" if refusal == "that of another address" else b.peer
+    event = CertificateRefused(host, "certificate has expired")
+    if refusal == "an earlier one":
+        lab.handle(event)
+    lab.advance(1)
+    if restart:
+        lab.restart()
+        a.resume()
+    else:
+        b.lose()
+    if refusal != "an earlier one":
+        lab.handle(event)
+    own = refusal == "its own"
+    assert [row.node for row in some(lab.status().diagnosis).refused] == ["b"] * own
+    beat_all(lab, [a], 8)
+    assert ("certificate has expired" in entries(lab)[0].reason) is own
+    assert entries(lab)[0].code == ("NodeSilent" if restart and not own else "NodeLost")
+
+
+def test_refused_certificates_of_many_addresses_take_bounded_memory(lab: Lab) -> None:
+    for number in range(HOSTS_MAX + 1):
+        lab.core.tables.refused_certificates.add(0.0, f"host-{number}", "unknown ca")
+    kept = [lab.core.tables.refused_certificates.since(f"host-{n}", 0.0) for n in (0, 1)]
+    assert kept == [None, (0.0, "unknown ca")]
 
 
 @pytest.mark.parametrize("order", ["exit fail", "exit rejoin fail", "rejoin exit fail"])
