@@ -33,7 +33,7 @@ def _train_forever(optimizer: torch.optim.Optimizer) -> None:
         time.sleep(PACE_S)
 
 
-def _await_the_link(world: World) -> None:
+def await_the_link(world: World) -> None:
     link = vars(world._trainer)["_link"]
     until(lambda: link.signalled, TIMEOUT_S, "the link notices")
 
@@ -59,7 +59,7 @@ def passes_sigterm_on(**_: object) -> None:
                 earlier = copy.deepcopy(signal.signal(signal.SIGTERM, handle))
                 signal.raise_signal(signal.SIGTERM)
                 report("could_save")
-                _await_the_link(world)
+                await_the_link(world)
                 if os.environ["STYLE"] == "asyncio":
                     asyncio.run(handle_for_a_while())
                 else:
@@ -83,8 +83,8 @@ def handles_one_sigterm(**_: object) -> None:
             link = vars(world._trainer)["_link"]
             with link.changed:  # The link's thread comes too late.
                 signal.raise_signal(signal.SIGTERM)
-            _await_the_link(world)
-            report("judged", as_unhandled=link._terminated, is_guarded=sigterm.is_unhandled())
+            await_the_link(world)
+            report("judged", as_unhandled=link.terminated, is_guarded=sigterm.is_unhandled())
             optimizer.step()
 
 
@@ -268,7 +268,7 @@ def evaluates_until_sigterm(**_: object) -> None:
         with world:
             optimizer.step()
             report("evaluating", pid=os.getpid())
-            _await_the_link(world)
+            await_the_link(world)
     report("published")
 
 

@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from multiprocessing.popen_fork import Popen
 from pathlib import Path
 from typing import Any, cast
@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv.torch import elastic
 from rdzv.torch.inprocess.patches.loaders import HURRIED_S
+from tests.elastic.exits import await_the_link
 from tests.kit.roles import EVENTS, report
 
 FORK: Any = {"multiprocessing_context": "fork"}
@@ -33,7 +34,8 @@ class Numbers(IterableDataset[int]):
         for number in itertools.count():
             if number == self._hangs_at:
                 report("hangs")
-                ctypes.PyDLL(None).sleep(600)
+                while True:  # A signal ends a sleep.
+                    ctypes.PyDLL(None).sleep(600)
             yield number
 
 
@@ -111,6 +113,36 @@ def leaves_a_stuck_loader(**_: object) -> None:
         report("saved")
 
 
+def leaves_three_stuck_loaders(**_: object) -> None:
+    """Report how long the worker waits for each, before it stops them."""
+    vars(torch.utils.data._utils)["MP_STATUS_CHECK_INTERVAL"] = 1
+    model, kept, waits = torch.nn.Linear(1, 1), [], list[float]()
+    optimizer = torch.optim.SGD(model.parameters())
+    _before_waits(waits.append)
+    try:
+        for world in elastic(model, optimizer):
+            with world:
+                optimizer.step()
+                kept.append(iter(DataLoader(Numbers(hangs_at=1), num_workers=3, **FORK)))
+                while True:
+                    optimizer.step()
+    finally:
+        kept.pop()._shutdown_workers()
+        report("saved", waits=waits)
+
+
+def _before_waits(note: Callable[[float], object]) -> None:
+    """Call `note` with the timeout of each wait for a forked child."""
+    plain_wait = Popen.wait
+
+    def wait(popen: Popen, timeout: float | None = None) -> int | None:
+        if timeout is not None:
+            note(timeout)
+        return plain_wait(popen, timeout)
+
+    setattr(Popen, "wait", wait)  # noqa: B010
+
+
 def reads_under_a_lock(**_: object) -> None:
     """Each world's loader holds a lock until the worker waits for it without a hurry."""
     lock, model = multiprocessing.Lock(), torch.nn.Linear(1, 1)
@@ -122,21 +154,23 @@ def reads_under_a_lock(**_: object) -> None:
             while "patient" not in Path(os.environ[EVENTS]).read_text():
                 os.sched_yield()
 
-    def wait(popen: Popen, timeout: float | None = None) -> int | None:
-        if timeout is not None and timeout > HURRIED_S:
+    def note(timeout: float) -> None:
+        if timeout > HURRIED_S:
             report("patient")
-        return plain_wait(popen, timeout)
 
-    plain_wait = Popen.wait
-    setattr(Popen, "wait", wait)  # noqa: B010
+    _before_waits(note)
+    if ignores_sigterm := "IGNORES_SIGTERM" in os.environ:
+        signal.signal(signal.SIGTERM, lambda *_: None)
 
     for world in elastic(model, optimizer):
         with world:
             batches = iter(DataLoader(Numbers(), num_workers=1, worker_init_fn=read, **FORK))
             try:
-                while True:
+                while not (ignores_sigterm and "locked" in Path(os.environ[EVENTS]).read_text()):
                     dist.all_reduce(torch.zeros(1))
                     optimizer.step()
+                signal.raise_signal(signal.SIGTERM)
+                await_the_link(world)
             finally:
                 batches._shutdown_workers()
                 report("dropped", free=lock.acquire(block=False))

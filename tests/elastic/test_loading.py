@@ -4,6 +4,7 @@ import signal
 
 import pytest
 
+from rdzv.torch.inprocess.patches.loaders import HURRIED_S
 from tests.elastic.job import Job, signal_host
 from tests.kit import roles
 from tests.kit.agents import Agent
@@ -67,6 +68,23 @@ def test_a_stuck_loader_does_not_hold_up_the_save_after_sigterm(
     assert node.events("saved")
 
 
+def test_stuck_loaders_share_one_wait_after_ctrl_c(cluster: Cluster) -> None:
+    node = add(Job(cluster, "1"), "leaves_three_stuck_loaders")
+    until(lambda: len(node.events("hangs")) == 3, TIMEOUT_S, "all loaders hang")
+    kill(node.pid, signal.SIGINT)
+    node.error()
+    first, *others = node.last("saved")["waits"]
+    assert first > HURRIED_S
+    assert set(others) == {HURRIED_S}
+
+
+def test_a_busy_loader_may_finish_its_batch_after_a_sigterm_that_the_script_ignores(
+    cluster: Cluster,
+) -> None:
+    node = add(Job(cluster, "1"), "reads_under_a_lock", IGNORES_SIGTERM="1")
+    assert node.wait_for("dropped")["free"]
+
+
 def test_a_busy_loader_may_finish_its_batch_when_a_node_arrives(cluster: Cluster) -> None:
     job = Job(cluster, "1:2")
     first = add(job, "reads_under_a_lock")
@@ -88,7 +106,7 @@ def test_a_loader_stays_unchanged_while_it_starts_so_threads_can_share_it(cluste
 
 
 TOP_LEVEL = """
-import os, signal, sys, torch
+import multiprocessing, os, signal, sys, torch
 from rdzv.torch import elastic
 
 model = torch.nn.Linear(1, 1)
@@ -99,15 +117,32 @@ if __name__ != "__main__":
     if sys.argv[1] == "inits":
         torch.distributed.init_process_group("gloo")
 
-def begin(number):
+def begin(number=0):
     signal.raise_signal(signal.SIGUSR1)
+
+def unpickle():
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
+        signal.raise_signal(number)
+    return [0]
+
+class Samples(list):
+    def __reduce__(self):
+        return unpickle, ()
+
+class Sampler:
+    def __iter__(self):
+        if sys.argv[1] == "samples in a pool":
+            with multiprocessing.get_context(sys.argv[2]).Pool(1) as pool:
+                pool.apply(begin)
+        yield 0
 
 if __name__ == "__main__":
     for world in elastic(model, optimizer):
         with world:
             optimizer.step()
             list(torch.utils.data.DataLoader(
-                [0], num_workers=1, worker_init_fn=begin, multiprocessing_context=sys.argv[2]
+                Samples([0]), sampler=Sampler(), num_workers=1, worker_init_fn=begin,
+                multiprocessing_context=sys.argv[2],
             ))
 """
 
@@ -117,8 +152,8 @@ def add_script(cluster: Cluster, *words: str) -> Agent:
     return Job(cluster, "1", restarts=0).add(command=[str(script), *words])
 
 
-@pytest.mark.parametrize("start", ["fork", "forkserver"])
-def test_no_loader_or_fork_server_runs_a_handler_of_the_script(
+@pytest.mark.parametrize("start", ["fork", "forkserver", "spawn"])
+def test_no_loader_or_fork_server_dies_of_a_signal_or_runs_a_handler_of_the_script(
     cluster: Cluster, start: str
 ) -> None:
     succeed([node := add_script(cluster, "only loads", start)])
@@ -130,8 +165,6 @@ def test_a_group_at_the_top_of_the_script_is_blamed_on_the_missing_guard(cluster
     node.logs("init_process_group() was reached while a child process")
 
 
-def test_a_spawned_child_has_the_handlers_of_the_script_until_it_is_a_loader(
-    cluster: Cluster,
-) -> None:
-    succeed([node := add_script(cluster, "only loads", "spawn")])
-    assert node.log.count("a helper saves") == 1, "once at its import, and not as a loader"
+def test_a_child_that_a_sampler_spawns_has_the_handlers_of_the_script(cluster: Cluster) -> None:
+    succeed([node := add_script(cluster, "samples in a pool", "spawn")])
+    assert node.log.count("a helper saves") == 2, "at the child's import, and in its task"

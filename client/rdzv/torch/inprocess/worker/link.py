@@ -175,9 +175,11 @@ class Link:
         self.gives_up_world = False
         """The worker is stopping, so its collectives may be aborted without a newer world."""
         self.paused = self.closed = self._exiting = self._overdue = False
-        self._finished = self._released = self._terminated = self._hears_signals = False
+        self._finished = self._released = self._hears_signals = False
         self.signalled = False
         """SIGTERM has arrived, whoever handles it."""
+        self.terminated = False
+        """SIGTERM has arrived, and the script cannot choose to go on."""
         self.killed_itself = False
         """The script has sent itself SIGTERM, and believes that it is dead."""
         self.signals = ReceivedSignals()
@@ -301,7 +303,7 @@ class Link:
         self._thread.join(2 * UNWIND_S)
         # A scheduler and torchrun each send SIGTERM. The second must not cut the cleanup short.
         # Nor must the one that torchrun sends when the first of several failed workers has exited.
-        self._stop_listening(keep_handler=self._terminated or failed)
+        self._stop_listening(keep_handler=self.terminated or failed)
         self._channel.sock.detach()
 
     def await_second_signal(self) -> None:
@@ -401,7 +403,7 @@ class Link:
                 if all(one == self._signals_out.fileno() for one, _ in poller.poll(0)):
                     self.signals.note_no_orders()
                 self.changed.notify_all()
-                if self._released and (self._terminated or (self._called_leave and self.signalled)):
+                if self._released and (self.terminated or (self._called_leave and self.signalled)):
                     self._terminate()
 
     def _terminate(self) -> None:
@@ -411,7 +413,7 @@ class Link:
         if self._unwinds():
             return
         is_acting = self._may_be_acting(LEAVER_SHARE if self._called_leave else 1.0)
-        if self._terminated or not is_acting:
+        if self.terminated or not is_acting:
             self._exit_if_outdated()
         if not (is_acting or was_saving or _is_saving()):
             if self._interrupt():
@@ -500,7 +502,7 @@ class Link:
     def _on_sigterm(self) -> None:
         self.signalled = True
         if self.paused or self._released or sigterm.is_unhandled():
-            self._terminated = True
+            self.terminated = True
             self.tell(Did.SIGTERM)
         else:
             self._handled_at = time.monotonic()

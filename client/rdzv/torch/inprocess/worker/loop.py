@@ -234,7 +234,10 @@ class _Trainer(Ordinary):
         release_old_world(self._parts or Parts(()))
         gc.freeze()  # Otherwise each recovery would spend 0.3 s on torch's own objects.
         link.attach()
-        protect_loaders(lambda: link.signalled or bool(link.stay.last and link.stay.last.leaves))
+        protect_loaders(
+            is_leaving=lambda: link.terminated or bool(link.stay.last and link.stay.last.leaves),
+            may_leave=lambda: link.must_stop,
+        )
         if self._load is not None:
             link.handlers.mute_if_any()
 
