@@ -13,6 +13,11 @@ INTERVAL_S_MAX = 30.0
 that proof before it steps down, however long the lease is.
 """
 
+ANSWER_S = 15.0
+"""A long lease must not tie a client to a dead leader. With `INTERVAL_S_MAX` and one unanswered
+hello, it reaches the successor within the minute that a request waits by default.
+"""
+
 SAMPLES = 3
 """Use the shortest of this many samples, since one slow reply may only mean a busy server."""
 
@@ -43,7 +48,8 @@ class Heartbeats:
     """The heartbeat schedule of one connection.
 
     A heartbeat is due every third of the lease, or sooner if that is long. After half a lease
-    without a reply the connection is considered dead, which leaves time to open a new one.
+    without a reply the connection is considered dead, which leaves time to open a new one. With a
+    long lease that happens sooner, but twice as late each time the same server was still there.
     """
 
     def __init__(self) -> None:
@@ -52,9 +58,15 @@ class Heartbeats:
         """When the most recently awaited heartbeat was sent."""
         self._lease_s = 0.0
         self._waiting: tuple[int, float] | None = None
+        self._patience_s, self._instance, self._gave_up = ANSWER_S, "", False
 
-    def start(self, now: float, lease_s: float, rng: random.Random) -> None:
+    def start(self, now: float, lease_s: float, rng: random.Random, instance: str = "") -> None:
+        if instance != self._instance:
+            self._patience_s = ANSWER_S
+        elif self._gave_up:  # A congested link may need the whole time.
+            self._patience_s = min(2 * self._patience_s, lease_s)
         self._lease_s, self._waiting = lease_s, None
+        self._instance, self._gave_up = instance, False
         # A random phase keeps the nodes of a job from sending their heartbeats together.
         self.due_at = now + self._interval_s * rng.uniform(0.5, 1.0)
 
@@ -67,7 +79,12 @@ class Heartbeats:
 
     @property
     def answer_s(self) -> float:
-        return self._lease_s / 2
+        return min(self._lease_s / 2, self._patience_s)
+
+    def give_up(self) -> float:
+        """Note that the reply is overdue. Return how much sooner than half a lease that is."""
+        self._gave_up = True
+        return self._lease_s / 2 - self.answer_s
 
     @property
     def overdue_at(self) -> float | None:

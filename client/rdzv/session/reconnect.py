@@ -65,14 +65,15 @@ welcome waits for up to two commits, which may be slow. Each new hello would que
 SUSPECT_HELLO_S = 1.0
 """The hello timeout for a server that has just stopped answering, or a sixth of the lease if that
 is longer. Noticing the silence took half of the lease. A client that waited five more seconds for a
-frozen leader would lose its session at the successor.
+frozen leader would lose its session at the successor. A long lease does not stretch it further
+than the usual timeout.
 """
 
 
 def hello_s(lease_s: float, *, suspect: bool, put_off: bool = False) -> float:
     if put_off:
         return BUSY_HELLO_S
-    return max(SUSPECT_HELLO_S, lease_s / 6) if suspect else HELLO_S
+    return min(max(SUSPECT_HELLO_S, lease_s / 6), HELLO_S) if suspect else HELLO_S
 
 
 class Reconnect:
@@ -86,6 +87,7 @@ class Reconnect:
         self._reconnect_timeout_s = reconnect_timeout_s
         self._failures = 0
         self._had_contact = False
+        self._lease_s = math.inf
         self._excused_s = 0.0
         """The part of this absence in which no server could lead, or this process was stopped."""
         self._redirected_at = -REDIRECT_S + now
@@ -163,13 +165,17 @@ class Reconnect:
         if goodbye.leaderless or not goodbye.leader:  # That says more than a dead server's timeout.
             self.remark = goodbye.message
         if goodbye.leaderless and has_session:
-            self._excused_s = math.ceil(now - self.away_since)
+            self._excused_s = max(self._excused_s, math.ceil(now - self.away_since))
 
     def excuse_stop(self, now: float) -> None:
         """The server may have been back for long while this process could not try."""
         if self._had_contact and (late_s := now - self.warn_at) > STOPPED_S:
             self._excused_s += math.ceil(late_s + WARN_S)
             self.warn_at = now
+
+    def left_early(self, seconds: float) -> None:
+        """A client with a long lease looks for another server sooner, but gives up no sooner."""
+        self._excused_s = math.ceil(seconds)
 
     def begin(self, now: float) -> None:
         """Start the clock. A client may be created long before it is used."""
@@ -188,8 +194,8 @@ class Reconnect:
     def explain(self, last_error: str) -> str:
         return last_error if self.remark in last_error else f"{last_error}; {self.remark}"
 
-    def welcomed(self) -> None:
-        self._had_contact, self.remark = True, ""
+    def welcomed(self, lease_s: float = math.inf) -> None:
+        self._had_contact, self.remark, self._lease_s = True, "", lease_s
         self._excused_s = 0.0
         self._failures = 0
 
@@ -230,5 +236,6 @@ class Reconnect:
     def _plan(self, now: float, cap_s: float = CAP_S) -> None:
         if self._quick:
             self.attempt_at = max(now, self.away_since + QUICK_S[self._failures])
-        else:
+        else:  # A restarted server waits only one lease, and the hello needs a part of that.
+            cap_s = min(cap_s, self._lease_s * 2 / 3)
             self.attempt_at = now + delay_s(max(1, self._failures), self._rng, cap_s)

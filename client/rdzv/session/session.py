@@ -296,7 +296,8 @@ class ClientSession:
         if beats.overdue_at is not None and now >= beats.overdue_at:
             self.last_error = f"no answer to a heartbeat for {beats.answer_s:.1f} s"
             self.reconnect.silent = self.wants_disconnect = self.keep_open = True
-            self._ask_for_time(beats.answer_s)  # A proxy may close the connection all the same.
+            self.reconnect.left_early(beats.give_up())
+            self._ask_for_time(self.lease_s / 2)  # A proxy may close the connection all the same.
         elif beats.due_at is not None and now >= beats.due_at:
             self._beat(now)
 
@@ -457,7 +458,7 @@ class ClientSession:
             self.cache.new_epoch(None if welcome.view is None else welcome.view.fence)
         if welcome.session:
             self._resume = msg.Resume(welcome.epoch, welcome.session, welcome.token)
-            self._beats.start(now, self.lease_s, self._rng)
+            self._beats.start(now, self.lease_s, self._rng, welcome.instance)
             round_trip = self.reconnect.round_trip
             if round_trip.measured(now - self._hello_at) or round_trip.slow_s:
                 self._beats.due_at = now
@@ -466,7 +467,7 @@ class ClientSession:
         self.state = SessionState.CONNECTED
         self.wire.welcomed()
         away_s = 0.0 if before is None else now - self.reconnect.away_since
-        self.reconnect.welcomed()
+        self.reconnect.welcomed(self.lease_s)
         self._events.append(StateChanged(SessionState.CONNECTED, welcome.server, away_s))
         if welcome.view is not None:
             self._note(self.cache.catch_up(welcome.view))

@@ -282,3 +282,30 @@ def test_a_suspect_server_gets_a_shorter_hello_timeout(
     driver.connect()
     driver.advance(HELLO_S - 0.01)
     assert not driver.wants_disconnect(), "the next server has the usual time"
+
+
+@pytest.mark.parametrize("lease_s", [15, 120, 3600])
+def test_any_lease_leaves_a_silent_leader_within_a_minute_and_gives_up_no_sooner(
+    lease_s: int,
+) -> None:
+    driver = Driver()
+    driver.welcome(lease_ms=lease_s * 1000)
+    began = driver.now
+    while not driver.wants_disconnect():
+        driver.advance(0.25)
+    driver.hang_up()
+    driver.connect(suspect=True)
+    while not driver.wants_disconnect():
+        driver.advance(0.25)
+    assert driver.now - began < 55
+    assert driver.session.reconnect.give_up_at - began > lease_s / 2 + 30
+
+
+def test_a_short_lease_has_an_attempt_in_each_lease() -> None:
+    driver = Driver()
+    driver.welcome(lease_ms=1000)
+    driver.drop()
+    for _ in range(40):
+        assert driver.next_attempt() - driver.now < 0.7
+        driver.advance(driver.next_attempt() - driver.now)
+        driver.fail_attempt("connection refused")
