@@ -1,7 +1,7 @@
 """The commands that change a run: `close`, `drain` and `undrain`. Each asks for confirmation."""
 
 import sys
-from collections.abc import Iterator, Sized
+from collections.abc import Collection, Iterator, Sized
 from contextlib import closing, contextmanager, suppress
 
 import click
@@ -121,13 +121,8 @@ def _in_each_run(
         for one in asks:
             say(f"If you {one.op} {', '.join(one.nodes)} in run {one.run}, {effects[one.run]}.")
         click.confirm("Continue?", abort=True)
-    unchanged = list(found)
-    for one in asks:
-        with _refusal_shown(one, found):
-            done = f"drained {', '.join(one.nodes)}; " if isinstance(one, msg.Drain) else ""
-            say(f"run {one.run}: {done}{_act(target, one)}")
-            unchanged.remove(one.run)
-    if unchanged:
+    changed = _act_on_all(target, asks, found)
+    if unchanged := [name for name in found if name not in changed]:
         raise DrainRefused(
             f"{len(unchanged)} of {len(found)} runs refused the {ask.op}: {', '.join(unchanged)}",
             "Their reasons are above. Use --run to act on one of them.",
@@ -136,6 +131,22 @@ def _in_each_run(
         raise DrainRefused(
             "some names fit several hosts, as shown above", "Give the full name, or --run."
         )
+
+
+def _act_on_all(
+    target: Target, asks: list[msg.Drain | msg.Undrain], runs: Sized
+) -> Collection[str]:
+    """Return the runs that have changed. A closed pipe must not leave the work half done."""
+    results = {}
+    try:
+        for one in asks:
+            with _refusal_shown(one, runs):
+                done = f"drained {', '.join(one.nodes)}; " if isinstance(one, msg.Drain) else ""
+                results[one.run] = done + _act(target, one)
+    finally:
+        for run, text in results.items():
+            say(f"run {run}: {text}")
+    return results
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """How `rdzv drain` and `rdzv undrain` find their runs and ask for confirmation."""
 
+import contextlib
 from collections.abc import Iterator
 from types import SimpleNamespace
 
@@ -40,6 +41,18 @@ def drained(server: FakeServer) -> dict[str, list[str]]:
 def test_without_a_run_each_run_gets_its_own_nodes(server: FakeServer) -> None:
     assert rdzv(server, "drain b c-1 --yes").exit_code == 0
     assert drained(server) == {"bert": ["b"], "llama": ["b", "c-1"]}
+
+
+def test_all_runs_are_drained_although_the_output_is_a_closed_pipe(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise BrokenPipeError
+
+    monkeypatch.setattr("rdzv.cli.actions.say", fail)
+    with contextlib.suppress(BrokenPipeError):
+        rdzv(server, "drain b --yes")
+    assert drained(server) == {"bert": ["b"], "llama": ["b"]}
 
 
 def test_a_drained_host_is_found_while_it_is_down(server: FakeServer) -> None:
