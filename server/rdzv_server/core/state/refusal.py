@@ -24,6 +24,11 @@ class Refused(Exception):  # noqa: N818  (a refusal is an answer, not a fault)
     """The reply is kept for a retry if the type of the request asks for that."""
 
     def reply(self) -> Error:
+        """Return the answer, and let go of the frames through which this was raised.
+
+        One of them may refer to it. That cycle would keep the request in memory, beyond any quota.
+        """
+        self.__traceback__ = self.__context__ = None
         return Error(
             code=self.code,
             message=self.message,

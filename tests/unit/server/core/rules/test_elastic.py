@@ -11,6 +11,7 @@ from rdzv_proto.limits import REJOIN_S
 from rdzv_server.core.events import StorageTrouble
 from rdzv_server.core.rules.elastic import STOPPING_S
 from rdzv_server.core.rules.views import PROGRESS_S
+from tests.kit.garbage import no_garbage
 from tests.lab import RUN, Lab, Node, beat_all, expect, policy, some
 
 TRAIN = msg.Launch(script="train.py")
@@ -242,6 +243,13 @@ def test_another_script_asks_again_while_the_job_may_be_stopping(lab: Lab, stops
         a.leave("failed")
     c.join(workers="stopped", launch=other)
     assert c.answer is None if stops else not expect(msg.Error, c.answer).retry_after_ms
+
+
+def test_the_refusal_of_another_script_does_not_keep_its_request_in_memory(lab: Lab) -> None:
+    training(lab, policy(2), "a", "b")
+    with no_garbage():
+        other = lab.node("c").join(workers="stopped", launch=msg.Launch(script="eval.py"))
+    assert other.code is ErrorCode.POLICY_MISMATCH
 
 
 def test_an_early_spare_with_another_script_is_refused_when_the_job_trains(lab: Lab) -> None:
