@@ -415,6 +415,8 @@ def session_expired(tables: Tables, session: Session) -> None:
     """Handle a session that did not reconnect in time, or was silent for its whole lease."""
     run, member = tables.runs.get(session.run_id), session.member
     silent_s, why = tables.t - session.heard_at, _why_lost(tables, session)
+    if refused := refused_nodes.certificate_of(tables, session):
+        why += f" ({refused.reason})"
     if run is None or member is None:
         end_waits(tables, run, session, why)
         return
@@ -429,8 +431,8 @@ def session_expired(tables: Tables, session: Session) -> None:
 
 
 def _why_lost(tables: Tables, session: Session) -> str:
-    if refusal := refused_nodes.why_kept_out(tables, session):
-        return f"its connection closed, and {refusal}"
+    if session.suspect and session.locked_out:
+        return "its connection closed, and its next one was refused for its credentials"
     if session.suspect and not session.seen_since_start:
         return "the server restarted, and it did not come back"
     if session.suspect:

@@ -18,7 +18,7 @@ from rdzv_proto.messages import Ended, HistoryEntry, HistoryPage, ShowHistory
 from rdzv_proto.names import label
 from rdzv_proto.reasons import Reason
 from rdzv_server.core.rules import rights, words
-from rdzv_server.core.rules.refused_nodes import why_kept_out
+from rdzv_server.core.rules.refused_nodes import certificate_of
 from rdzv_server.core.state.runs import Generation, Participant, Run
 from rdzv_server.core.state.sessions import STOPPING, Kind, Member, Session
 from rdzv_server.core.state.tables import Tables
@@ -118,7 +118,8 @@ def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
         echo = "" if entry.node == node else f"; {entry.node} noticed it first"
         entry = replace(entry, reason=ended.reason + echo + _exited(run.generation), node=node)
     hung_up = session.suspect and session.seen_since_start and not session.cut_off
-    silent = ended.kind == "lost" and not (hung_up or why_kept_out(tables, session))
+    refused = (session.suspect and session.locked_out) or certificate_of(tables, session)
+    silent = ended.kind == "lost" and not (hung_up or refused)
     code = (Reason.NODE_SILENT if silent else _DEPARTURES[ended.kind]).code
     _write(tables, run.id, replace(entry, code=code, noticed_ms=max(0, noticed_ms)))
 

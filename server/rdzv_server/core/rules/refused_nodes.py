@@ -88,16 +88,11 @@ def of_run(tables: Tables, run_id: str) -> list[RefusedNode]:
     return tables.refused.show(tables.t, run_id) + tables.strangers.show(tables.t, run_id)
 
 
-def why_kept_out(tables: Tables, session: Session) -> str:
-    """Say why a session could not reconnect, if the server has refused it."""
-    if session.suspect and session.locked_out:
-        return "its next one was refused for its credentials"
-    row = _certificate_of(tables, session)
-    return "" if row is None else row.reason
+def certificate_of(tables: Tables, session: Session) -> RefusedNode | None:
+    """Return the refusal of a certificate from a session's address since its connection closed.
 
-
-def _certificate_of(tables: Tables, session: Session) -> RefusedNode | None:
-    """Return the refusal of a certificate from a session's address since its connection closed."""
+    This is only a hint, because clients behind a proxy share one address.
+    """
     if session.dropped_at is None:
         return None
     host = session.peer_host or session.first_host
@@ -105,7 +100,7 @@ def _certificate_of(tables: Tables, session: Session) -> RefusedNode | None:
         return None
     return RefusedNode(
         run=session.run_id, node=label(session), peer=host, code=ErrorCode.UNAUTHENTICATED,
-        reason=f"a TLS handshake from its address failed: {found.reason}",
+        reason=f"a TLS handshake from its address failed, maybe not its own: {found.reason}",
         age_ms=round(1000 * (tables.t - found.at)),
     )  # fmt: skip
 
@@ -114,7 +109,7 @@ def with_certificates(tables: Tables, run: Run | None) -> list[RefusedNode]:
     """Return the members that seem to be kept out by their certificates."""
     if run is None or not tables.refused_certificates:
         return []
-    rows = (_certificate_of(tables, member.session) for member in run.members.values())
+    rows = (certificate_of(tables, member.session) for member in run.members.values())
     return list(islice(filter(None, rows), NODES_PER_RUN_MAX))
 
 

@@ -324,6 +324,7 @@ def test_a_node_whose_certificate_is_refused_does_not_look_dead(
     assert [row.node for row in some(lab.status().diagnosis).refused] == ["b"] * own
     beat_all(lab, [a], 8)
     assert ("certificate has expired" in entries(lab)[0].reason) is own
+    assert "did not come back" in entries(lab)[0].reason, "the refusal may be another client's"
     assert entries(lab)[0].code == ("NodeSilent" if restart and not own else "NodeLost")
 
 
