@@ -106,7 +106,7 @@ def test_a_loader_stays_unchanged_while_it_starts_so_threads_can_share_it(cluste
 
 
 TOP_LEVEL = """
-import multiprocessing, os, signal, sys, torch
+import multiprocessing, os, pickle, signal, sys, torch
 from rdzv.torch import elastic
 
 model = torch.nn.Linear(1, 1)
@@ -118,6 +118,8 @@ if __name__ != "__main__":
         torch.distributed.init_process_group("gloo")
 
 def begin(number=0):
+    pickle.loads(pickle.dumps(multiprocessing.current_process().name))  # As in a log record.
+    assert not signal.pthread_sigmask(signal.SIG_BLOCK, ())
     signal.raise_signal(signal.SIGUSR1)
 
 def unpickle():

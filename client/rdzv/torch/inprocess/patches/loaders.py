@@ -62,7 +62,8 @@ class _Context:
 
     def Process(self, **arguments: Any) -> Any:  # noqa: N802 (the name in multiprocessing)
         process = self._context.Process(**arguments)
-        process.name = _BlockingName(process.name)
+        if self._context.get_start_method() != "fork":  # A log record could carry the name away.
+            process.name = _BlockingName(process.name)
         return process
 
 
@@ -92,9 +93,7 @@ class _Patience:
     def wait(self, popen: Any, timeout: float | None = None) -> Any:
         if timeout and self._is_leaving():
             timeout = HURRIED_S
-        elif (
-            timeout and self._may_leave()
-        ):  # All were told to exit at once, so they share one wait.
+        elif timeout and self._may_leave():  # All were told at once, so they share one wait.
             now = time.monotonic()
             self._first_wait_at = self._first_wait_at or now
             timeout = max(HURRIED_S, self._first_wait_at + timeout - now)
@@ -116,6 +115,7 @@ def protect_loaders(is_leaving: Callable[[], bool], may_leave: Callable[[], bool
         finally:
             patience = _Patience(is_leaving, may_leave)
             for process in getattr(batches, "_workers", ()):
+                process.name = str(process.name)
                 popen: Any = weakref.proxy(process._popen)  # A cycle would keep the pipes open.
                 popen.terminate = functools.partial(_stop, popen)
                 popen.wait = functools.partial(patience.wait, popen)
