@@ -385,6 +385,9 @@ class Engine:
         if self._connection is None and attempt_at is not None and now >= attempt_at:
             self._due_at = float("inf")
             self._connect()
+        elif self.session.doubts_server(now):
+            self._due_at = float("inf")
+            self._look_for_successor()
         else:
             self._wait(until - now)
             self._reports.tick(time.monotonic())
@@ -503,6 +506,13 @@ class Engine:
             time.monotonic(), prover, suspect=suspect, same_cluster=self._servers.same_cluster
         )
         self._send()
+
+    def _look_for_successor(self) -> None:
+        self._access.reload()
+        silent_host = self.remote_host
+        found = epochs.welcomes(self.endpoints, self._access, self.run, self._resolver, silent_host)
+        if first := next(found, None):
+            self.session.greeted(first[1])
 
     def _send(self) -> None:
         data = self.session.data_to_send()

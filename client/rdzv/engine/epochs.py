@@ -2,14 +2,14 @@
 
 Servers that share state have the same epoch. With unrelated servers, each node would use the first
 one it reaches, and the job would split into several worlds. Each shard has an epoch of its own, so
-the question names the run.
+the question names the run. The same question finds the successor of a silent leader.
 """
 
 import contextlib
 import functools
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from rdzv import endpoint, options
 from rdzv.endpoint import Endpoint
@@ -18,7 +18,7 @@ from rdzv.engine.access import ClientAccess
 from rdzv.engine.resolver import Resolver
 from rdzv.engine.transport import READ_BYTES
 from rdzv.session.session import ClientSession
-from rdzv_proto.messages import HelloAdmin
+from rdzv_proto.messages import HelloAdmin, Welcome
 
 TIMEOUT_S = 1.0
 """The timeout per server. One of them may be down, and it must not delay the start for long."""
@@ -32,16 +32,25 @@ def fetch(
     endpoints: Sequence[Endpoint], access: ClientAccess, run: str, resolver: Resolver | None = None
 ) -> dict[Endpoint, int]:
     """Return the epoch of each server that answers. Those that redirect have their leader's."""
-    greet = functools.cache(lambda to: _greet(to, access, run, resolver))
-    found = {}
+    return {one: welcome.epoch for one, welcome in welcomes(endpoints, access, run, resolver)}
+
+
+def welcomes(
+    endpoints: Sequence[Endpoint],
+    access: ClientAccess,
+    run: str,
+    resolver: Resolver | None,
+    silent_host: str = "",
+) -> Iterator[tuple[Endpoint, Welcome]]:
+    """Greet the servers in turn. Of a name's addresses, `silent_host` comes last."""
+    greet = functools.cache(lambda to: _greet(to, access, run, resolver, silent_host))
     for one in endpoints:
         session = greet(one)
         if leader := session.reconnect.leader:
             with contextlib.suppress(ValueError):
                 session = greet(endpoint.parse(leader)[0])
         if session.welcome is not None:
-            found[one] = session.welcome.epoch
-    return found
+            yield one, session.welcome
 
 
 def conflict(found: dict[Endpoint, int]) -> str:
@@ -53,7 +62,7 @@ def conflict(found: dict[Endpoint, int]) -> str:
 
 
 def _greet(
-    to: Endpoint, access: ClientAccess, run: str, resolver: Resolver | None
+    to: Endpoint, access: ClientAccess, run: str, resolver: Resolver | None, last: str
 ) -> ClientSession:
     began = time.monotonic()
     rng = random.Random(0)  # nosec B311 (no retries)
@@ -61,7 +70,9 @@ def _greet(
     # The real attempt meets the same errors, and reports them.
     with (
         contextlib.suppress(OSError, ValueError),
-        transport.connect(to, TIMEOUT_S, access.tls, TIMEOUT_S, resolver=resolver) as sock,
+        transport.connect(
+            to, TIMEOUT_S, access.tls, TIMEOUT_S, resolver=resolver, last=last
+        ) as sock,
     ):
         began = time.monotonic()  # The lookup may have been slow.
         session.connected(began, access.prover(access.token(), sock))

@@ -1,5 +1,6 @@
 """Schedules heartbeats and measures their round trip. Times are monotonic seconds."""
 
+import math
 import random
 from collections import deque
 
@@ -13,9 +14,14 @@ INTERVAL_S_MAX = 30.0
 that proof before it steps down, however long the lease is.
 """
 
-ANSWER_S = 15.0
-"""A long lease must not tie a client to a dead leader. With `INTERVAL_S_MAX` and one unanswered
-hello, it reaches the successor within the minute that a request waits by default.
+DOUBT_S = 7.5
+"""A client with a long lease looks for a new leader this often while its own is silent. The default
+lease waits as long. After `INTERVAL_S_MAX`, that fits into the minute that a request waits.
+"""
+
+SEARCH_S = 15.0
+"""That search blocks for a few seconds for each server, so it must begin this long before the
+connection is given up anyway.
 """
 
 SAMPLES = 3
@@ -48,8 +54,7 @@ class Heartbeats:
     """The heartbeat schedule of one connection.
 
     A heartbeat is due every third of the lease, or sooner if that is long. After half a lease
-    without a reply the connection is considered dead, which leaves time to open a new one. With a
-    long lease that happens sooner, but twice as late each time the same server was still there.
+    without a reply the connection is considered dead, which leaves time to open a new one.
     """
 
     def __init__(self) -> None:
@@ -58,15 +63,10 @@ class Heartbeats:
         """When the most recently awaited heartbeat was sent."""
         self._lease_s = 0.0
         self._waiting: tuple[int, float] | None = None
-        self._patience_s, self._instance, self._gave_up = ANSWER_S, "", False
+        self._doubted_at = -math.inf
 
-    def start(self, now: float, lease_s: float, rng: random.Random, instance: str = "") -> None:
-        if instance != self._instance:
-            self._patience_s = ANSWER_S
-        elif self._gave_up:  # A congested link may need the whole time.
-            self._patience_s = min(2 * self._patience_s, lease_s)
+    def start(self, now: float, lease_s: float, rng: random.Random) -> None:
         self._lease_s, self._waiting = lease_s, None
-        self._instance, self._gave_up = instance, False
         # A random phase keeps the nodes of a job from sending their heartbeats together.
         self.due_at = now + self._interval_s * rng.uniform(0.5, 1.0)
 
@@ -79,12 +79,7 @@ class Heartbeats:
 
     @property
     def answer_s(self) -> float:
-        return min(self._lease_s / 2, self._patience_s)
-
-    def give_up(self) -> float:
-        """Note that the reply is overdue. Return how much sooner than half a lease that is."""
-        self._gave_up = True
-        return self._lease_s / 2 - self.answer_s
+        return self._lease_s / 2
 
     @property
     def overdue_at(self) -> float | None:
@@ -97,6 +92,13 @@ class Heartbeats:
         if self.due_at is None or overdue_at is None:
             return self.due_at
         return min(self.due_at, overdue_at)
+
+    def take_doubt(self, now: float) -> bool:
+        """Return True each time that the client should look whether its server has a successor."""
+        if self._waiting is None or now < max(self._waiting[1], self._doubted_at) + DOUBT_S:
+            return False
+        self._doubted_at = now
+        return now < self._waiting[1] + self.answer_s - SEARCH_S
 
     def sent(self, now: float, request_id: int) -> None:
         self.due_at = now + self._interval_s

@@ -165,17 +165,13 @@ class Reconnect:
         if goodbye.leaderless or not goodbye.leader:  # That says more than a dead server's timeout.
             self.remark = goodbye.message
         if goodbye.leaderless and has_session:
-            self._excused_s = max(self._excused_s, math.ceil(now - self.away_since))
+            self._excused_s = math.ceil(now - self.away_since)
 
     def excuse_stop(self, now: float) -> None:
         """The server may have been back for long while this process could not try."""
         if self._had_contact and (late_s := now - self.warn_at) > STOPPED_S:
             self._excused_s += math.ceil(late_s + WARN_S)
             self.warn_at = now
-
-    def left_early(self, seconds: float) -> None:
-        """A client with a long lease looks for another server sooner, but gives up no sooner."""
-        self._excused_s = math.ceil(seconds)
 
     def begin(self, now: float) -> None:
         """Start the clock. A client may be created long before it is used."""

@@ -256,6 +256,16 @@ class ClientSession:
         self._stall = (now, text)
         self._events.append(msg.Notice(message=text))
 
+    def doubts_server(self, now: float) -> bool:
+        """Return True if the driver should greet the servers now, and report what they answer."""
+        return self._beats.take_doubt(now) and not self.wants_disconnect
+
+    def greeted(self, other: msg.Welcome) -> None:
+        """Leave a silent server only for its successor. A bad link may carry no new connection."""
+        own = self.welcome
+        if own is not None and other.epoch == own.epoch and other.instance != own.instance:
+            self._leave_silent("it does not answer, and another server has taken over")
+
     def tick(self, now: float) -> None:
         if self._hello_until is not None and now >= self._hello_until and not self.wants_disconnect:
             self.last_error = f"no answer to the hello within {self._hello_s:g} s"
@@ -282,6 +292,10 @@ class ClientSession:
     def lease_s(self) -> float:
         return self.welcome.lease_ms / 1000 if self.welcome is not None else 15.0
 
+    def _leave_silent(self, reason: str) -> None:
+        self.last_error = reason
+        self.reconnect.silent = self.wants_disconnect = self.keep_open = True
+
     def _ask_for_time(self, waited_s: float) -> None:
         """The server may still read this connection, and must not take its close for a death."""
         slow = replace(self._heartbeat(), round_trip_ms=round(waited_s * 1000))
@@ -294,10 +308,8 @@ class ClientSession:
                 self._send(request_id, join)
         beats = self._beats
         if beats.overdue_at is not None and now >= beats.overdue_at:
-            self.last_error = f"no answer to a heartbeat for {beats.answer_s:.1f} s"
-            self.reconnect.silent = self.wants_disconnect = self.keep_open = True
-            self.reconnect.left_early(beats.give_up())
-            self._ask_for_time(self.lease_s / 2)  # A proxy may close the connection all the same.
+            self._leave_silent(f"no answer to a heartbeat for {beats.answer_s:.1f} s")
+            self._ask_for_time(beats.answer_s)  # A proxy may close the connection all the same.
         elif beats.due_at is not None and now >= beats.due_at:
             self._beat(now)
 
@@ -458,7 +470,7 @@ class ClientSession:
             self.cache.new_epoch(None if welcome.view is None else welcome.view.fence)
         if welcome.session:
             self._resume = msg.Resume(welcome.epoch, welcome.session, welcome.token)
-            self._beats.start(now, self.lease_s, self._rng, welcome.instance)
+            self._beats.start(now, self.lease_s, self._rng)
             round_trip = self.reconnect.round_trip
             if round_trip.measured(now - self._hello_at) or round_trip.slow_s:
                 self._beats.due_at = now

@@ -3,12 +3,18 @@
 import socket
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv.credentials import Credentials
 from rdzv.endpoint import Endpoint, parse
 from rdzv.engine import epochs
 from rdzv.engine.access import ClientAccess
+from rdzv.session import heartbeat
+from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING
+from tests.kit.wait import until
+from tests.unit.client.fake_server import PATIENCE_S, FakeServer
+from tests.unit.client.kit import engine_to
 
 
 def test_only_different_epochs_are_a_conflict() -> None:
@@ -24,3 +30,23 @@ def test_a_silent_server_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
         assert not epochs.fetch(
             [Endpoint(*silent.getsockname())], ClientAccess(Credentials(), EVERYTHING), "job"
         )
+
+
+def test_a_client_with_a_long_lease_moves_once_its_silent_server_has_a_successor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(heartbeat, "INTERVAL_S_MAX", 0.05)
+    monkeypatch.setattr(heartbeat, "DOUBT_S", 0.05)
+    with (
+        FakeServer(lease_ms=3_600_000) as old,
+        FakeServer(lease_ms=3_600_000) as new,
+        engine_to(old.address, new.address) as engine,
+    ):
+        engine.wait_connected(PATIENCE_S)
+        old.on(msg.Heartbeat, None)
+        old.wait_for(msg.HelloAdmin, 4)
+        assert len(old.all(msg.HelloNode) + new.all(msg.HelloNode)) == 1
+        new.on(msg.HelloAdmin, lambda hello: replace(new.welcome(hello), instance="successor"))
+        old.stop_listening()
+        assert new.wait_for(msg.HelloNode).resume is not None
+        until(lambda: engine.connected, PATIENCE_S, "the welcome")

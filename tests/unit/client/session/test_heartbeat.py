@@ -54,16 +54,7 @@ def test_a_long_lease_has_a_beat_every_30_seconds(seed: int, lease_s: float) -> 
     assert beats.due_at is not None
     assert 115 <= beats.due_at <= 130
     beats.sent(200.0, 1)
-    assert (beats.due_at, beats.overdue_at) == (230, 215)
-
-
-def test_a_long_lease_waits_longer_each_time_that_the_same_server_was_only_slow() -> None:
-    beats, waits = started(200.0), []
-    for instance in ("", "", "", "", "another"):
-        beats.give_up()
-        beats.start(100.0, 200.0, random.Random(1), instance)
-        waits.append(beats.answer_s)
-    assert waits == [30, 60, 100, 100, 15]
+    assert (beats.due_at, beats.overdue_at) == (230, 200 + lease_s / 2)
 
 
 def test_the_beats_of_two_nodes_do_not_come_together() -> None:

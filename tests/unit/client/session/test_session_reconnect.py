@@ -284,21 +284,31 @@ def test_a_suspect_server_gets_a_shorter_hello_timeout(
     assert not driver.wants_disconnect(), "the next server has the usual time"
 
 
-@pytest.mark.parametrize("lease_s", [15, 120, 3600])
-def test_any_lease_leaves_a_silent_leader_within_a_minute_and_gives_up_no_sooner(
-    lease_s: int,
-) -> None:
+@pytest.mark.parametrize("lease_s", [15, 45, 50, 120, 3600])
+def test_any_lease_leaves_a_replaced_leader_before_a_request_times_out(lease_s: int) -> None:
     driver = Driver()
     driver.welcome(lease_ms=lease_s * 1000)
     began = driver.now
     while not driver.wants_disconnect():
         driver.advance(0.25)
-    driver.hang_up()
-    driver.connect(suspect=True)
-    while not driver.wants_disconnect():
-        driver.advance(0.25)
-    assert driver.now - began < 55
-    assert driver.session.reconnect.give_up_at - began > lease_s / 2 + 30
+        if driver.session.doubts_server(driver.now):
+            driver.session.greeted(msg.Welcome(server="", instance="successor", epoch=7))
+    assert driver.now - began < 45
+
+
+@pytest.mark.parametrize(("instance", "epoch"), [("i1", 7), ("unrelated", 8)])
+def test_a_long_lease_keeps_a_silent_connection_unless_its_server_has_a_successor(
+    instance: str, epoch: int
+) -> None:
+    driver, searches = Driver(), 0
+    driver.welcome(lease_ms=600_000)
+    for _ in range(300):
+        driver.advance(1)
+        if driver.session.doubts_server(driver.now):
+            searches += 1
+            driver.session.greeted(msg.Welcome(server="", instance=instance, epoch=epoch))
+    assert not driver.wants_disconnect()
+    assert 20 < searches < 40
 
 
 def test_a_short_lease_has_an_attempt_in_each_lease() -> None:
