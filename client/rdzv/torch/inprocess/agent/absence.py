@@ -13,7 +13,7 @@ from rdzv.engine.engine import Engine
 from rdzv.torch.inprocess.patience import CHECK_S, LEAVING_S, STARTUP_S
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.limits import REJOIN_S
+from rdzv_proto.limits import DEFAULT_LEASE_MS, REJOIN_S
 
 NO_CLEANUP = (
     "the job may have gone on without this node. So its workers skip the script's cleanup, "
@@ -79,8 +79,16 @@ class Absence:
         A short reset ends it too, but gives the others no time to get ahead.
         """
         then, now = self._session, self._engine.welcome
-        was_long = self._longest_away_s > self._engine.lease_s / 2 or self._woke_at > -math.inf
+        was_long = self._longest_away_s > self._lead_s / 2 or self._woke_at > -math.inf
         return was_long and bool(then and now and then[0] == now.epoch and then[1] != now.session)
+
+    @property
+    def _lead_s(self) -> float:
+        """A save may undo this much of the others' training. Outages this short lose no save.
+
+        A long lease does not stretch it. If the connection closes, the others go on at once.
+        """
+        return min(self._engine.lease_s, DEFAULT_LEASE_MS / 1000)
 
     def _current_session(self) -> tuple[int, int] | None:
         welcome = self._engine.welcome
@@ -139,13 +147,13 @@ class Absence:
             return True  # Only a new world could show that the others have waited.
         if time.monotonic() > self._late_at and has_other_survivors(own):
             return True
-        # The server cannot tell us, or has not yet. After a lease, the others go on alone.
-        # It takes half of that lease to notice that the server is silent.
-        lease_s, away_s = self._engine.lease_s, self._engine.away_s
+        # The server cannot tell us, or has not yet. The others may have gone on alone.
+        # It takes half of a lease to notice that the server is silent.
+        lead_s, away_s = self._lead_s, self._engine.away_s
         suspended = self._overslept or time.monotonic() < self._woke_at + 2 * LEAVING_S
-        is_cut_off = paused_s > lease_s and away_s > lease_s / 2
+        is_cut_off = paused_s > lead_s and away_s > lead_s / 2
         # Long local work hides a cut. A server that was stopped along with the job is no cut.
-        is_cut_off |= is_idle and away_s > lease_s + LEAVING_S
+        is_cut_off |= is_idle and away_s > lead_s + LEAVING_S
         return suspended or (is_cut_off and own.world_size > 1)
 
     @property

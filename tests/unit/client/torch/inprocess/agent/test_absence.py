@@ -159,6 +159,24 @@ def test_s39_long_local_work_is_outdated_if_the_server_was_lost_a_lease_before_t
     assert not Absence(engine).is_left_behind(own, None, 0.0, is_idle=False)
 
 
+@pytest.mark.parametrize("lease_s", [15.0, 600.0, 3600.0])
+def test_s39_a_long_lease_lets_a_node_without_a_server_save_no_longer_than_the_default(
+    lease_s: float,
+) -> None:
+    engine: Any = SimpleNamespace(
+        lease_s=lease_s, away_s=0.0, connected=True, welcome=SimpleNamespace(epoch=1, session=7)
+    )
+    absence = Absence(engine)
+    assert not absence.is_left_behind(LAST, None, 60.0), "the server would have told it"
+    engine.connected, engine.away_s = False, 36.0
+    assert not absence.is_left_behind(LAST, None, 14.0)
+    assert absence.is_left_behind(LAST, None, 16.0)
+    assert absence.is_left_behind(LAST, None, 0.0, is_idle=True)
+    with absence.napping():
+        engine.connected, engine.away_s, engine.welcome.session = True, 0.0, 8
+    assert absence.is_left_behind(LAST, None, 0.0), "the server has given it up"
+
+
 def test_each_outage_is_seen_once_even_if_the_connection_between_two_was_missed(
     clock: SimpleNamespace,
 ) -> None:
