@@ -182,8 +182,8 @@ class Engine:
 
     @property
     def away_s(self) -> float:
-        """How long the client has been without a connection."""
-        return 0.0 if self.connected else time.monotonic() - self.session.reconnect.away_since
+        """How long the client has been without a connection that answers."""
+        return self.session.away_s(time.monotonic())
 
     @property
     def lease_s(self) -> float:

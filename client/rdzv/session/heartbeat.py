@@ -64,9 +64,11 @@ class Heartbeats:
         self._lease_s = 0.0
         self._waiting: tuple[int, float] | None = None
         self._doubted_at = -math.inf
+        self.silent_since = math.inf
+        """When the awaited reply was asked for. Unlike the wait, it outlasts its connection."""
 
     def start(self, now: float, lease_s: float, rng: random.Random) -> None:
-        self._lease_s, self._waiting = lease_s, None
+        self._lease_s, self._waiting, self.silent_since = lease_s, None, math.inf
         # A random phase keeps the nodes of a job from sending their heartbeats together.
         self.due_at = now + self._interval_s * rng.uniform(0.5, 1.0)
 
@@ -104,16 +106,16 @@ class Heartbeats:
         self.due_at = now + self._interval_s
         if self._waiting is None:
             self._waiting = (request_id, now)
-            self.asked_at = now
+            self.asked_at = self.silent_since = now
 
     def held_up(self, now: float) -> None:
         """The reply waits behind a message that is still arriving, so the connection works."""
         if self._waiting is not None:
-            self._waiting = (self._waiting[0], now)
+            self._waiting, self.silent_since = (self._waiting[0], now), now
 
     def answered(self, request_id: int) -> bool:
         """Return True if this is the reply to the awaited heartbeat."""
         if self._waiting is None or self._waiting[0] != request_id:
             return False
-        self._waiting = None
+        self._waiting, self.silent_since = None, math.inf
         return True

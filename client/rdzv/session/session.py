@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from rdzv.session.auth import Prover, unauthenticated
 from rdzv.session.events import Answered, Event, ServerUnreachable, SessionState, StateChanged
-from rdzv.session.heartbeat import Heartbeats
+from rdzv.session.heartbeat import DOUBT_S, Heartbeats
 from rdzv.session.inflight import InFlight
 from rdzv.session.reconnect import Reconnect, hello_s
 from rdzv.session.view import ViewCache
@@ -255,6 +255,11 @@ class ClientSession:
             )
         self._stall = (now, text)
         self._events.append(msg.Notice(message=text))
+
+    def away_s(self, now: float) -> float:
+        """Return how long the server has been gone or silent, as the default lease would see it."""
+        since = math.inf if self.connected_now else self.reconnect.away_since
+        return max(0.0, now - min(since, self._beats.silent_since + DOUBT_S))
 
     def doubts_server(self, now: float) -> bool:
         """Return True if the driver should greet the servers now, and report what they answer."""

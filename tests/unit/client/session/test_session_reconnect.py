@@ -319,3 +319,21 @@ def test_a_short_lease_has_an_attempt_in_each_lease() -> None:
         assert driver.next_attempt() - driver.now < 0.7
         driver.advance(driver.next_attempt() - driver.now)
         driver.fail_attempt("connection refused")
+
+
+@pytest.mark.parametrize("lease_s", [15, 100, 3600])
+def test_a_silent_server_counts_as_away_whatever_the_lease(lease_s: int) -> None:
+    driver = Driver()
+    driver.welcome(lease_ms=lease_s * 1000)
+    while not driver.sent():
+        driver.advance(0.5)
+    seen = []
+    for _ in range(70):
+        driver.advance(0.5)
+        if driver.wants_disconnect():
+            driver.hang_up()
+        seen.append(driver.session.away_s(driver.now))
+    assert seen == [max(0, n / 2 - 7.5) for n in range(1, 71)]
+    driver.drop()
+    driver.welcome(resumed=True)
+    assert not driver.session.away_s(driver.now + 1)

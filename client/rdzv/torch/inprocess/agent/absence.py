@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from rdzv.blocking import Generation
 from rdzv.engine.engine import Engine
+from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.patience import CHECK_S, LEAVING_S, STARTUP_S
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
@@ -19,6 +20,9 @@ NO_CLEANUP = (
     "the job may have gone on without this node. So its workers skip the script's cleanup, "
     "because a late save could replace a newer one"
 )
+
+ASK_S = 1.0
+"""A signal's handler waits this long for the server. A save needs the rest of its 30 s."""
 
 _OTHERS_HAVE_THE_RUN = ErrorCode.RUN_FINISHED, ErrorCode.FENCED, ErrorCode.POLICY_MISMATCH
 
@@ -36,6 +40,8 @@ class Absence:
         self._napping_since = math.inf
         self._woke_at = -math.inf
         """When this process last ran again after a suspension that outlasted its lease."""
+        self._woke_in_doubt_at = -math.inf
+        """The same for one that its lease has covered, but its world perhaps not."""
         self._session, self._welcome = self._current_session(), engine.welcome
         self._outage_seen_at = -math.inf
         self._late_at = math.inf
@@ -47,7 +53,7 @@ class Absence:
 
     def sees_new_outage(self) -> bool:
         """Return True once each time that the server is lost. Call this every `CHECK_S`."""
-        if self._engine.connected or self._engine.away_s > time.monotonic() - self._outage_seen_at:
+        if not 0 < self._engine.away_s <= time.monotonic() - self._outage_seen_at:
             return False
         self._outage_seen_at = time.monotonic()
         return True
@@ -60,11 +66,14 @@ class Absence:
         yield
         if self._overslept:
             self._woke_at = time.monotonic()
+        elif self._may_have_missed_the_end():
+            self._woke_in_doubt_at = time.monotonic()
         self._napping_since = math.inf
 
     def end(self) -> None:
         """The workers enter a world, which gives them the job's state."""
-        self._woke_at, self._session = -math.inf, self._current_session()
+        self._woke_at = self._woke_in_doubt_at = -math.inf
+        self._session = self._current_session()
         self._longest_away_s, self._welcome = 0.0, self._engine.welcome
 
     @property
@@ -154,7 +163,20 @@ class Absence:
         is_cut_off = paused_s > lead_s and away_s > lead_s / 2
         # Long local work hides a cut. A server that was stopped along with the job is no cut.
         is_cut_off |= is_idle and away_s > lead_s + LEAVING_S
-        return suspended or (is_cut_off and own.world_size > 1)
+        is_cut_off |= time.monotonic() < self._woke_in_doubt_at + 2 * LEAVING_S
+        return suspended or (own.world_size > 1 and (is_cut_off or self._may_have_missed_the_end()))
+
+    def _may_have_missed_the_end(self) -> bool:
+        """True after a long nap, unless the server says that the world still lives.
+
+        Once it has ended, the others wait only `REJOIN_S`, however long the lease is.
+        """
+        if time.monotonic() - self._napping_since < CHECK_S + REJOIN_S:
+            return False
+        answer: Latch[msg.AnyReply] = Latch()
+        self._engine.submit(msg.Heartbeat(), answer.set)  # Its answer follows all that was pushed.
+        is_current = answer.wait(ASK_S) and isinstance(answer.value, msg.Alive)
+        return not is_current or self._engine.view.ended is not None
 
     @property
     def _overslept(self) -> bool:

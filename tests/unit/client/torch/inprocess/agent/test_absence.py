@@ -10,7 +10,7 @@ from rdzv.torch.inprocess.agent import absence as module
 from rdzv.torch.inprocess.agent.absence import Absence
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.limits import REJOIN_S
-from rdzv_proto.messages import Error, Fence
+from rdzv_proto.messages import Alive, Error, Fence
 
 pytestmark = pytest.mark.torch
 
@@ -175,6 +175,31 @@ def test_s39_a_long_lease_lets_a_node_without_a_server_save_no_longer_than_the_d
     with absence.napping():
         engine.connected, engine.away_s, engine.welcome.session = True, 0.0, 8
     assert absence.is_left_behind(LAST, None, 0.0), "the server has given it up"
+
+
+@pytest.mark.parametrize("server", ["has the world", "has ended it", "is silent"])
+def test_s39_a_suspension_within_a_long_lease_keeps_the_save_only_if_the_world_still_lives(
+    clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, server: str
+) -> None:
+    def submit(ask: object, callback: Any) -> None:
+        engine.view.ended = "lost" if server == "has ended it" else None
+        if server != "is silent":
+            callback(Alive())
+
+    monkeypatch.setattr(module, "ASK_S", 0.0)
+    engine: Any = SimpleNamespace(
+        lease_s=600.0, away_s=0.0, welcome=None, submit=submit, view=SimpleNamespace(ended=None)
+    )
+    alone: Any = SimpleNamespace(world_size=1)
+    absence, is_behind = Absence(engine), server != "has the world"
+    with absence.napping():
+        clock.now += 60
+        assert absence.is_left_behind(LAST, None, 0.0) is is_behind
+    engine.view.ended = "the others were stopped too"
+    assert absence.is_left_behind(LAST, None, 0.0) is is_behind
+    assert not absence.is_left_behind(alone, None, 0.0)
+    absence.end()
+    assert not absence.is_left_behind(LAST, None, 0.0)
 
 
 def test_each_outage_is_seen_once_even_if_the_connection_between_two_was_missed(
