@@ -509,10 +509,8 @@ class Engine:
 
     def _look_for_successor(self) -> None:
         self._access.reload()
-        silent_host = self.remote_host
-        found = epochs.welcomes(self.endpoints, self._access, self.run, self._resolver, silent_host)
-        if first := next(found, None):
-            self.session.greeted(first[1])
+        if welcome := epochs.leader(self.endpoints, self._access, self.run, self._resolver):
+            self.session.greeted(welcome)
 
     def _send(self) -> None:
         data = self.session.data_to_send()

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import random
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from rdzv import endpoint, options
 from rdzv.endpoint import Endpoint
@@ -32,23 +32,33 @@ def fetch(
     endpoints: Sequence[Endpoint], access: ClientAccess, run: str, resolver: Resolver | None = None
 ) -> dict[Endpoint, int]:
     """Return the epoch of each server that answers. Those that redirect have their leader's."""
-    return {one: welcome.epoch for one, welcome in welcomes(endpoints, access, run, resolver)}
+    return {one: welcome.epoch for one, welcome in _welcomes(endpoints, access, run, resolver)}
 
 
-def welcomes(
-    endpoints: Sequence[Endpoint],
-    access: ClientAccess,
-    run: str,
-    resolver: Resolver | None,
-    silent_host: str = "",
+def leader(
+    endpoints: Sequence[Endpoint], access: ClientAccess, run: str, resolver: Resolver
+) -> Welcome | None:
+    """Return the welcome of the server that leads now, if any address of a name leads to it."""
+    found = _welcomes(_each_address(endpoints, resolver), access, run, resolver)
+    return next((welcome for _, welcome in found), None)
+
+
+def _each_address(endpoints: Sequence[Endpoint], resolver: Resolver) -> Iterator[Endpoint]:
+    """A frozen server and one without etcd still accept connections, and would hide the rest."""
+    for one in endpoints:
+        with contextlib.suppress(OSError, ValueError):
+            yield from (one._replace(address=row[4][0]) for row in resolver.addresses(one))
+
+
+def _welcomes(
+    endpoints: Iterable[Endpoint], access: ClientAccess, run: str, resolver: Resolver | None
 ) -> Iterator[tuple[Endpoint, Welcome]]:
-    """Greet the servers in turn. Of a name's addresses, `silent_host` comes last."""
-    greet = functools.cache(lambda to: _greet(to, access, run, resolver, silent_host))
+    greet = functools.cache(lambda to: _greet(to, access, run, resolver))
     for one in endpoints:
         session = greet(one)
-        if leader := session.reconnect.leader:
+        if named := session.reconnect.leader:
             with contextlib.suppress(ValueError):
-                session = greet(endpoint.parse(leader)[0])
+                session = greet(endpoint.parse(named)[0])
         if session.welcome is not None:
             yield one, session.welcome
 
@@ -62,7 +72,7 @@ def conflict(found: dict[Endpoint, int]) -> str:
 
 
 def _greet(
-    to: Endpoint, access: ClientAccess, run: str, resolver: Resolver | None, last: str
+    to: Endpoint, access: ClientAccess, run: str, resolver: Resolver | None
 ) -> ClientSession:
     began = time.monotonic()
     rng = random.Random(0)  # nosec B311 (no retries)
@@ -70,9 +80,7 @@ def _greet(
     # The real attempt meets the same errors, and reports them.
     with (
         contextlib.suppress(OSError, ValueError),
-        transport.connect(
-            to, TIMEOUT_S, access.tls, TIMEOUT_S, resolver=resolver, last=last
-        ) as sock,
+        transport.connect(to, TIMEOUT_S, access.tls, TIMEOUT_S, resolver=resolver) as sock,
     ):
         began = time.monotonic()  # The lookup may have been slow.
         session.connected(began, access.prover(access.token(), sock))

@@ -27,7 +27,6 @@ def connect(
     handshake_s: float | None = None,
     servers: ServerList | None = None,
     resolver: Resolver | None = None,
-    last: str = "",
 ) -> socket.socket:
     """Resolve the name, and return a non-blocking socket to the first address that answers.
 
@@ -36,7 +35,6 @@ def connect(
         handshake_s: A shorter handshake timeout. With `servers`, it applies only to a suspect.
         servers: Sorts the addresses and records which of them accept a connection.
         resolver: Knows the addresses from earlier attempts.
-        last: A numeric address to try after the others. A frozen server still accepts connections.
 
     Raises:
         CertificateError: A certificate was rejected. No further address is tried.
@@ -46,7 +44,6 @@ def connect(
     fresh = servers is None or not servers.stays
     optional = servers is not None and servers.redirected
     found = (resolver or Resolver()).addresses(endpoint, fresh=fresh, optional=optional)
-    found = sorted(found, key=lambda row: _host(row[4][0]) == last)
     if servers is not None:
         order = servers.order([_host(row[4][0]) for row in found])
         found = [row for host in dict.fromkeys(order) for row in found if _host(row[4][0]) == host]

@@ -9,6 +9,7 @@ from rdzv.credentials import Credentials
 from rdzv.endpoint import Endpoint, parse
 from rdzv.engine import epochs
 from rdzv.engine.access import ClientAccess
+from rdzv.engine.resolver import Resolver
 from rdzv.session import heartbeat
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING
@@ -30,6 +31,17 @@ def test_a_silent_server_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
         assert not epochs.fetch(
             [Endpoint(*silent.getsockname())], ClientAccess(Credentials(), EVERYTHING), "job"
         )
+
+
+def test_a_silent_server_does_not_hide_the_leader_behind_the_same_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with FakeServer() as server, socket.create_server(("127.0.0.2", server.port)):
+        hosts = ("127.0.0.2", "127.0.0.1")
+        rows = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (one, server.port)) for one in hosts]
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: rows)
+        access = ClientAccess(Credentials(), EVERYTHING)
+        assert epochs.leader([Endpoint("rdzv.example", server.port)], access, "job", Resolver())
 
 
 def test_a_client_with_a_long_lease_moves_once_its_silent_server_has_a_successor(
