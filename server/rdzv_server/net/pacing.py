@@ -53,8 +53,16 @@ DEBT_S_FREE, DEBT_S_MAX, DEBT_PAID = 1.0, 1.5, 0.25
 gets a quarter of the time. It rests for at most 2 s at once, because its heartbeats wait too.
 """
 
+HEAVY_S = 10.0
+"""A run counts as heavy for this long after a long request. Four such runs would fill every turn
+together, so they get in line. This much time lets fifty of them wait for each other.
+"""
+
+GAP_S = 0.02
+"""Between the long requests of heavy runs, all others get ten turns. A hello needs about five."""
+
 NAP_S = 0.005
-"""While only resting runs have work, the loop sleeps this long. A rest lasts at least 60 ms."""
+"""While only resting runs have work, the loop sleeps this long. The shortest rest is a gap."""
 
 URGENT_S = 2.0
 """A renewal of the leader's lease needs a dozen turns, so runs with long requests rest meanwhile.
@@ -148,6 +156,7 @@ class Share:
         "excess_s",
         "excess_until",
         "exhausted_in",
+        "heavy_until",
         "left_s",
         "rests_until",
         "turn",
@@ -160,14 +169,14 @@ class Share:
         """Who pays later for long requests. A share that all runs use has nobody."""
         self.left_s = self.waiting_since = self.excess_s = self.excess_until = 0.0
         self.turn = self.exhausted_in = -1
-        self.rests_until = -math.inf
+        self.heavy_until = self.rests_until = -math.inf
         """If this is in the past, the distance shows how much of its free debt is left."""
         self.waiting: deque[Action] = deque()
         """Deferred work, in order. Entries that a turn does not reach cost it nothing."""
 
     @property
     def paid_at(self) -> float:
-        return max(self.excess_until, self.rests_until + DEBT_S_FREE / DEBT_PAID)
+        return max(self.excess_until, self.heavy_until, self.rests_until + DEBT_S_FREE / DEBT_PAID)
 
 
 class Pace:
@@ -205,6 +214,8 @@ class Pace:
         self._shares: weakref.WeakValueDictionary[str, Share] = weakref.WeakValueDictionary()
         self._debtors: set[Share] = set()
         """These outlive their connections, or a reconnect would cancel the debt."""
+        self._gap_until: float | None = None
+        """Heavy runs wait during a gap. Only `_serve` ends it, so input cannot jump the line."""
         self._exhausted = 0
         self._per_run_s = PER_TURN_S
         self._queue: dict[Share, None] = {}
@@ -259,10 +270,15 @@ class Pace:
         return share.left_s
 
     def rests(self, share: Share) -> bool:
-        """True if the run must wait for its debt. While work is urgent, no debt is free."""
+        """True if a gap or its debt holds the run back. While work is urgent, no debt is free."""
+        if self._gives_way(share):
+            return True
         is_urgent = 0 <= self._time_set_at - self.urgent_since < URGENT_S
         until = share.rests_until + DEBT_S_FREE / DEBT_PAID if is_urgent else share.rests_until
         return until > self._time_set_at and until > self.now()
+
+    def _gives_way(self, share: Share) -> bool:
+        return self._gap_until is not None and share.heavy_until > self._time_set_at
 
     def charge(self, share: Share, spent_s: float) -> None:
         """Take time from a run's share. A pause of the whole process does not put it into debt."""
@@ -280,6 +296,9 @@ class Pace:
         if spent_s > LONG_S:
             until = max(share.rests_until, now - DEBT_S_FREE / DEBT_PAID) + spent_s / DEBT_PAID
             share.rests_until = min(until, now + (DEBT_S_MAX - DEBT_S_FREE) / DEBT_PAID)
+            share.heavy_until = now + HEAVY_S
+            if any(other is not share and other.heavy_until > now for other in self._debtors):
+                self._gap_until = now + GAP_S
         self._debtors.add(share)
 
     def spend(self, share: Share, step: Action) -> None:
@@ -331,9 +350,13 @@ class Pace:
         self._serve_soon()
 
     def _serve_shares(self) -> None:
-        self.begin()  # Turns must pass even if every run is still paying for an excess.
+        now = self.begin()  # Turns must pass even if every run is still paying for an excess.
+        if self._gap_until is not None and now >= self._gap_until:
+            self._gap_until = None
         spent_s = 0.0
         for share in list(self._queue):
+            if self._gives_way(share):
+                continue  # It keeps its place in the line.
             if spent_s >= SERVING_S:
                 self.exhausted(share)
                 continue

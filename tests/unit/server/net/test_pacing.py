@@ -1,4 +1,5 @@
 from functools import partial
+from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
@@ -9,6 +10,8 @@ from rdzv_server.net.pacing import (
     FLUSH_BYTES_PER_TURN,
     FLUSHES_PER_TURN,
     FRAME_SWEEPS,
+    GAP_S,
+    HEAVY_S,
     PATIENT_SWEEPS,
     PER_RUN_S_MIN,
     PER_TURN_S,
@@ -359,6 +362,46 @@ def test_l10_a_run_with_endless_long_requests_rests_unless_the_process_was_pause
         assert pace.left_s(other) > 0
         pace._end_turn()
     assert count in served
+
+
+def request(loop: Loop, share: Share, cost_s: float, served: list[tuple[str, float]]) -> None:
+    """Handle a request as a new connection does: at once, or else when its run has time."""
+
+    def step() -> None:
+        served.append((share.account, loop.time))
+        loop.time += cost_s
+
+    loop.pace.begin()
+    if loop.pace.left_s(share) > 0:
+        loop.pace.spend(share, step)
+    else:
+        loop.pace.spend_later(share, step)
+
+
+@pytest.mark.parametrize("runs", [2, 10, 50])
+def test_l10_the_long_requests_of_many_runs_come_in_a_line_with_gaps(runs: int) -> None:
+    loop, served = Loop(), list[tuple[str, float]]()
+    heavy, modest = [loop.pace.share(str(n)) for n in range(runs)], loop.pace.share("modest")
+    for share in heavy:  # Nobody knows the cost of a first request.
+        request(loop, share, 0.1, [])
+    while len(served) < 4 * runs:
+        loop.turn(after_s=0.001)
+        for share in heavy:
+            request(loop, share, 0.1, served)
+        assert loop.pace.left_s(modest) > 0
+    assert min(b - a for (_, a), (_, b) in pairwise(served)) >= 0.1 + GAP_S
+    assert [account for account, _ in served] == [share.account for share in heavy] * 4
+
+
+@pytest.mark.parametrize(("ago_s", "waits"), [(1, True), (HEAVY_S + 1, False)])
+def test_a_run_waits_between_its_long_requests_only_beside_another_heavy_one(
+    loop: Loop, ago_s: float, waits: bool
+) -> None:
+    large, other = loop.pace.share("large"), loop.pace.share("other")
+    request(loop, other, 0.1, [])
+    loop.turn(after_s=ago_s)
+    request(loop, large, 0.1, [])
+    assert loop.pace.rests(large) is waits
 
 
 def test_requests_that_stall_the_clock_are_noted_with_their_account() -> None:
