@@ -27,6 +27,15 @@ def is_importing_main() -> bool:
     return getattr(multiprocessing.current_process(), "_inheriting", False)
 
 
+def advise_main_guard(what: str) -> None:
+    """Write to stderr, since a child may have no logging yet."""
+    sys.stderr.write(
+        f"rdzv: {what} was reached while a child process, such as a DataLoader's, imported the "
+        'main file. Put that call and the training below `if __name__ == "__main__":`\n'
+    )
+    sys.stderr.flush()
+
+
 def require_main_guard(what: str) -> None:
     """End a child that is importing the main file. It would join the job in its parent's name.
 
@@ -34,11 +43,7 @@ def require_main_guard(what: str) -> None:
     """
     if is_importing_main():
         try:
-            sys.stderr.write(
-                f"rdzv: {what} was reached while a child process, such as a DataLoader's, imported "
-                'the main file. Put the training below `if __name__ == "__main__":`\n'
-            )
-            sys.stderr.flush()
+            advise_main_guard(what)
         finally:
             os._exit(1)
 

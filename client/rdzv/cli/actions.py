@@ -156,7 +156,8 @@ def _refusal_shown(ask: msg.Drain | msg.Undrain, runs: Sized) -> Iterator[None]:
     except (DrainRefused, LimitExceeded, UnknownRun) as error:
         if len(runs) == 1:
             raise
-        say(f"run {ask.run} refuses: {error.message}. {error.action}", err=True)
+        with suppress(OSError):  # The other runs still come, and the exit status tells of this one.
+            say(f"run {ask.run} refuses: {error.message}. {error.action}", err=True)
 
 
 def _act(target: Target, ask: msg.Drain | msg.Undrain) -> str:

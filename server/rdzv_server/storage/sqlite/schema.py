@@ -5,7 +5,7 @@ import secrets
 import sqlite3
 from binascii import unhexlify
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from itertools import chain
 from typing import Any
 
@@ -178,6 +178,15 @@ def connect_without_room(paths: Files) -> sqlite3.Connection:
 def create(paths: Files, path: str, version: int, records: Iterable[tuple[bytes, bytes]]) -> Meta:
     """Create and sync a database file. The caller renames it and syncs the directory."""
     files.remove(paths.leftovers)
+    try:
+        return _fill(path, version, records)
+    except BaseException:
+        with suppress(OSError):  # On a full disk, half a copy would keep the last room.
+            files.remove(paths.leftovers)
+        raise
+
+
+def _fill(path: str, version: int, records: Iterable[tuple[bytes, bytes]]) -> Meta:
     os.close(files.create(path))
     with closing(connect(path, writing=True)) as connection:
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES:d}")

@@ -43,16 +43,19 @@ def test_without_a_run_each_run_gets_its_own_nodes(server: FakeServer) -> None:
     assert drained(server) == {"bert": ["b"], "llama": ["b", "c-1"]}
 
 
+@pytest.mark.parametrize("refusing", ["", "bert"])
 def test_all_runs_are_drained_although_the_output_is_a_closed_pipe(
-    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch, refusing: str
 ) -> None:
     def fail(*_: object, **__: object) -> None:
         raise BrokenPipeError
 
+    refusal = msg.Error(code=ErrorCode.DRAIN_REFUSED, message="too few")
+    server.on(msg.Drain, lambda ask: refusal if ask.run == refusing else FINE)
     monkeypatch.setattr("rdzv.cli.actions.say", fail)
     with contextlib.suppress(BrokenPipeError):
         rdzv(server, "drain b --yes")
-    assert drained(server) == {"bert": ["b"], "llama": ["b"]}
+    assert drained(server) == {run: ["b"] for run in ("bert", "llama") if run != refusing}
 
 
 def test_a_drained_host_is_found_while_it_is_down(server: FakeServer) -> None:

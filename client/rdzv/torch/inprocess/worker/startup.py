@@ -6,14 +6,13 @@ A script may load its data for minutes before it reaches the loop, and wrap its 
 import functools
 import multiprocessing.util
 import os
-import sys
 from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from rdzv import worker
-from rdzv.children import is_importing_main
+from rdzv.children import advise_main_guard, is_importing_main
 from rdzv.torch.inprocess import channel
 from rdzv.torch.inprocess.patches.compiled import watch_compiler
 from rdzv.torch.inprocess.patches.fork_server import is_fork_server, protect_fork_server
@@ -50,11 +49,7 @@ def _watch_helper() -> None:
 
     def warn_and_meet(*args: Any, **kwargs: Any) -> Any:
         if is_importing_main():  # It may work, and otherwise torch's error hides the cause.
-            sys.stderr.write(
-                "rdzv: init_process_group() was reached while a child process, such as a "
-                "DataLoader's, imported the main file. Move that call and the training below "
-                '`if __name__ == "__main__":`\n'
-            )
+            advise_main_guard("init_process_group()")
         return meet(*args, **kwargs)
 
     vars(c10d)["rendezvous"] = warn_and_meet

@@ -231,6 +231,7 @@ def test_a_full_disk_leaves_the_old_files(data: Path, monkeypatch: pytest.Monkey
         with pytest.raises(StorageError) as caught:
             repaired(data)
     assert caught.value.cause == "full"
+    assert not list(data.glob("*-new*"))
     assert held(data) == RECORDS
 
 
