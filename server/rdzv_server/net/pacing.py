@@ -8,7 +8,7 @@ other runs. Nothing is refused.
 import math
 import time
 import weakref
-from collections import defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
@@ -171,12 +171,16 @@ class Share:
         self.turn = self.exhausted_in = -1
         self.heavy_until = self.rests_until = -math.inf
         """If this is in the past, the distance shows how much of its free debt is left."""
-        self.waiting: deque[Action] = deque()
+        self.waiting: OrderedDict[Action, None] = OrderedDict()
         """Deferred work, in order. Entries that a turn does not reach cost it nothing."""
 
     @property
     def paid_at(self) -> float:
         return max(self.excess_until, self.heavy_until, self.rests_until + DEBT_S_FREE / DEBT_PAID)
+
+    def cancel(self, action: Action) -> None:
+        """Drop deferred work. It would keep a closed connection in memory, outside all quotas."""
+        self.waiting.pop(action, None)
 
 
 class Pace:
@@ -314,9 +318,9 @@ class Pace:
             self._exhausted += 1
 
     def defer(self, share: Share, action: Action) -> None:
-        """Run an action in a later turn, when the share has time for it."""
+        """Run an action once in a later turn, when the share has time for it."""
         self._serve_soon()
-        share.waiting.append(action)
+        share.waiting[action] = None
         if share not in self._queue:
             self._queue[share], share.waiting_since = None, self.now()
 
@@ -366,7 +370,8 @@ class Pace:
                     if self.left_s(share) <= 0:
                         self.exhausted(share)
                         break
-                    share.waiting.popleft()()
+                    if share.waiting:  # An action may have cancelled the rest.
+                        share.waiting.popitem(last=False)[0]()
             finally:  # It goes to the end of the line, also if its actions keep raising.
                 del self._queue[share]
                 if share.waiting:

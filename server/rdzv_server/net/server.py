@@ -262,8 +262,9 @@ class Server:
         self._streams.pop(stream.conn, None)
         if not self._streams:
             self._empty.set()
-        if isinstance(stream, StoreConnection):  # Its wait may have thousands of keys.
-            self.pace.spend_later(stream.share, partial(self._store_lost, stream))
+        # Its wait may have thousands of keys. Until this step, it still counts for its run.
+        if isinstance(stream, StoreConnection) and stream.conn in self.tables.store_clients:
+            self.pace.spend_later(stream.share, partial(self._store_lost, stream.conn))
         if (connection := self._connections.get(stream.conn)) is None:
             return
         self._count_abandoned(connection)
@@ -283,9 +284,9 @@ class Server:
             self.handle(events.Lost(connection.conn, reason))
             self.pace.flush()
 
-    def _store_lost(self, stream: StoreConnection) -> None:
+    def _store_lost(self, conn: int) -> None:
         if not self._stopped:
-            self.handle(events.StoreLost(stream.conn))
+            self.handle(events.StoreLost(conn))
             self.pace.flush()
 
     def shared_store(self, conn: int) -> Stream | None:

@@ -438,6 +438,10 @@ class FrameStream(Stream):
         super()._drop_input()
         self._frames = FrameBuffer(0)
 
+    def _release(self) -> None:
+        super()._release()
+        self.share.cancel(self.resume)
+
     def resume(self) -> None:
         """Continue after `_pause`."""
         self._paused = False

@@ -158,6 +158,7 @@ class StoreConnection(Stream):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._release()
+        self.share.cancel(self.resume)
         if self.backlog is not None:
             self.backlog.cancel(self._slice)
         self._host.disconnected(self, "connection closed")

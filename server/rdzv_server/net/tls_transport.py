@@ -186,7 +186,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._shaken.set()
         self._verifiers.discard(self._host, self._verify)
-        self._rest = _NOTHING  # A deferred step may refer to this transport for a while.
+        self._payer().cancel(self._resume)
+        self._rest = _NOTHING  # The protocol may refer to this transport for a while.
         if self._handshakes is None:
             self._protocol.connection_lost(self._error or exc)
 

@@ -1,6 +1,7 @@
 """Input that is incomplete or waits for its turn counts against its run."""
 
 import math
+import weakref
 from collections.abc import AsyncIterator
 from typing import Any, cast
 from unittest.mock import Mock
@@ -90,6 +91,28 @@ async def test_t15_input_is_freed_before_the_loop_reports_its_connection_closed(
     for one in (own, store):
         getattr(one, end)()
     assert len(own._frames) == len(store._rest) == 0
+
+
+@pytest.mark.parametrize("end", ["abort", "finish"])
+async def test_t15_a_closed_connection_does_not_stay_in_the_queue_of_its_run(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    monkeypatch.setattr(stream, "CLOSE_S", 0)
+    node = await rig.node("a", 60)
+    port = (await node.join_alone(worker_store="server")).store_port
+    await (await rig.connect(HELLO, port)).exchange(set_(b"k", b"") + get(b"k"), blob(b""))
+    shares, ends = [], weakref.WeakSet[Any](rig.server._streams.values())
+    for one in list(ends):
+        shares.append(one.share)
+        one.share.rests_until, one.share.turn = math.inf, -1
+        one.data_received(bytes(10))
+        assert one.share.waiting
+        getattr(one, end)()
+    del one
+    await until(lambda: not ends)
+    for share in shares:
+        share.rests_until = -math.inf
+    await until(lambda: not rig.server.tables.store_clients)
 
 
 async def test_t15_unfinished_requests_on_a_store_port_count_as_input(

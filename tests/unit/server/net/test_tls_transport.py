@@ -7,6 +7,7 @@ import math
 import os
 import ssl
 import threading
+import weakref
 from collections import Counter
 from collections.abc import AsyncIterator
 from functools import partial
@@ -193,6 +194,20 @@ async def test_requests_that_wait_for_a_turn_are_done_before_a_close(
     client.release()
     await client.peer.rest()
     assert rig.server.tables.runs["r"].kv.revision == 20
+
+
+async def test_t15_a_closed_connection_does_not_wait_to_be_decrypted(
+    rig: Rig, certificates: Contexts
+) -> None:
+    (client,) = await members(rig, certificates, 1)
+    (connection,) = rig.server._connections.values()
+    share, transport = connection.share, weakref.ref(some(connection._transport))
+    share.rests_until = math.inf
+    client.tls.write(codec.CURRENT.encode(2, msg.Heartbeat()))
+    client.release()
+    await until(lambda: share.waiting)
+    connection.abort()
+    await until(lambda: transport() is None)
 
 
 @pytest.mark.parametrize("end", ["is served", "is cut"])
