@@ -461,7 +461,6 @@ class Engine:
             text = "rdzv[%s] %s; this client keeps the credentials that it read last"
             self.log.log(logging.WARNING, text, self.run, self._file_trouble)
         if (welcome := self.session.welcome) is not None:
-            self._resolver.has_lease = True
             self._servers.related(
                 one for one, epoch in self._epochs.items() if epoch == welcome.epoch
             )
@@ -509,8 +508,8 @@ class Engine:
 
     def _look_for_successor(self) -> None:
         self._access.reload()
-        if welcome := epochs.leader(self.endpoints, self._access, self.run, self._resolver):
-            self.session.greeted(welcome)
+        welcome = epochs.leader(self.endpoints, self._access, self.run, self._resolver)
+        self.session.searched(time.monotonic(), welcome)
 
     def _send(self) -> None:
         data = self.session.data_to_send()
@@ -557,6 +556,7 @@ class Engine:
             self._abandoned.close()
             if event.state is SessionState.CONNECTED:
                 self._servers.welcomed(self.session.lease_s)
+                self._resolver.has_lease = True
             self._contact.set(True)
 
     def _give_up(self, fault: Exception) -> None:

@@ -63,7 +63,7 @@ class Heartbeats:
         """When the most recently awaited heartbeat was sent."""
         self._lease_s = 0.0
         self._waiting: tuple[int, float] | None = None
-        self._doubted_at = -math.inf
+        self.doubted_at = -math.inf
         self.silent_since = math.inf
         """When the awaited reply was asked for. Unlike the wait, it outlasts its connection."""
 
@@ -97,9 +97,9 @@ class Heartbeats:
 
     def take_doubt(self, now: float) -> bool:
         """Return True each time that the client should look whether its server has a successor."""
-        if self._waiting is None or now < max(self._waiting[1], self._doubted_at) + DOUBT_S:
+        if self._waiting is None or now < max(self._waiting[1], self.doubted_at) + DOUBT_S:
             return False
-        self._doubted_at = now
+        self.doubted_at = now
         return now < self._waiting[1] + self.answer_s - SEARCH_S
 
     def sent(self, now: float, request_id: int) -> None:

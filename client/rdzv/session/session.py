@@ -265,10 +265,11 @@ class ClientSession:
         """Return True if the driver should greet the servers now, and report what they answer."""
         return self._beats.take_doubt(now) and not self.wants_disconnect
 
-    def greeted(self, other: msg.Welcome) -> None:
+    def searched(self, now: float, other: msg.Welcome | None) -> None:
         """Leave a silent server only for its successor. A bad link may carry no new connection."""
+        self._beats.doubted_at = now  # A slow search must leave time to read the connection.
         own = self.welcome
-        if own is not None and other.epoch == own.epoch and other.instance != own.instance:
+        if own and other and other.epoch == own.epoch and other.instance != own.instance:
             self._leave_silent("it does not answer, and another server has taken over")
 
     def tick(self, now: float) -> None:

@@ -292,7 +292,7 @@ def test_any_lease_leaves_a_replaced_leader_before_a_request_times_out(lease_s: 
     while not driver.wants_disconnect():
         driver.advance(0.25)
         if driver.session.doubts_server(driver.now):
-            driver.session.greeted(msg.Welcome(server="", instance="successor", epoch=7))
+            driver.session.searched(driver.now, msg.Welcome(server="", instance="next", epoch=7))
     assert driver.now - began < 45
 
 
@@ -306,9 +306,21 @@ def test_a_long_lease_keeps_a_silent_connection_unless_its_server_has_a_successo
         driver.advance(1)
         if driver.session.doubts_server(driver.now):
             searches += 1
-            driver.session.greeted(msg.Welcome(server="", instance=instance, epoch=epoch))
+            other = msg.Welcome(server="", instance=instance, epoch=epoch)
+            driver.session.searched(driver.now, other)
     assert not driver.wants_disconnect()
     assert 20 < searches < 40
+
+
+def test_a_slow_search_for_a_successor_is_followed_by_time_to_read() -> None:
+    driver = Driver()
+    driver.welcome(lease_ms=600_000)
+    while not driver.session.doubts_server(driver.now):
+        driver.advance(1)
+    driver.advance(20)
+    driver.session.searched(driver.now, None)
+    driver.advance(5)
+    assert not driver.session.doubts_server(driver.now)
 
 
 def test_a_short_lease_has_an_attempt_in_each_lease() -> None:
