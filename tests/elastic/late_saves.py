@@ -3,6 +3,7 @@
 import os
 import signal
 import threading
+import time
 from pathlib import Path
 from traceback import walk_stack
 from typing import Any
@@ -13,6 +14,7 @@ import torch.distributed.checkpoint as dcp
 from rdzv.torch import elastic
 from rdzv.torch.inprocess.patches.checkpoints import is_checkpoint_under_way
 from rdzv.torch.inprocess.worker.link import main_frame
+from tests.elastic.trainer import PACE_S
 from tests.kit.roles import EVENTS, report
 from tests.kit.wait import TIMEOUT_S, until
 
@@ -96,5 +98,30 @@ def evaluates(**_: object) -> None:
                     model.train()
                     torch.distributed.barrier()
                     threading.Event().wait(0.05)
+    finally:
+        report("saved")
+
+
+def reads(**_: object) -> None:
+    """After a step, wait for a batch. With RAISES, the read fails there on release."""
+    model = torch.nn.Linear(1, 1)
+    optimizer, place = torch.optim.SGD(model.parameters()), os.environ.get("RAISES", "")
+
+    def read() -> None:
+        report("reads")
+        until(Path(f"{os.environ[EVENTS]}.released").exists, 9 * TIMEOUT_S, "its release")
+        raise ConnectionError("the data server has hung up")
+
+    try:
+        for world in elastic(model, optimizer):
+            if place == "before the block":
+                read()
+            with world:
+                optimizer.step()
+                if place:
+                    read()
+                while True:
+                    world.check()
+                    time.sleep(PACE_S)
     finally:
         report("saved")

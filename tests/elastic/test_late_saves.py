@@ -4,8 +4,8 @@ import signal
 
 import pytest
 
-from rdzv.torch.inprocess.patience import LEAVING_S
-from tests.elastic.job import RUN, Job
+from rdzv.torch.inprocess.patience import CHECK_S, LEAVING_S
+from tests.elastic.job import RUN, Job, signal_host
 from tests.kit.agents import Agent
 from tests.kit.cluster import Cluster
 from tests.kit.processes import kill, succeed
@@ -142,3 +142,26 @@ def test_the_only_survivor_saves_even_if_it_is_late_for_its_world(cluster: Clust
     busy.signal(signal.SIGTERM)
     busy.error()
     assert busy.events("saved")
+
+
+@pytest.mark.parametrize("place", ["in the block", "before the block"])
+@pytest.mark.parametrize("fate", ["drained", "suspended", "stays"])
+def test_a_script_that_raises_saves_only_if_the_job_has_not_gone_on(
+    cluster: Cluster, fate: str, place: str
+) -> None:
+    job = Job(cluster, "1:2", conf={"pause_timeout": "10"}, restarts=0)
+    late = job.add("late_saves:reads", BOTH, environment={"RAISES": place})
+    other = job.add("late_saves:reads", BOTH)
+    late.wait_for("reads", timeout_s=2 * TIMEOUT_S)
+    late.logs(ELASTIC)
+    if fate == "drained":
+        assert not job.server.rdzv("drain", late.name, "--run", RUN, "--now", "--yes").returncode
+    elif fate == "suspended":
+        signal_host(late, signal.SIGSTOP)
+    if fate != "stays":
+        other.logs("group rank 0 of 1")
+        stays(lambda: not other.events("saved"), 3 * CHECK_S, "the other node gets ahead")
+    late.release()
+    signal_host(late, signal.SIGCONT)
+    until(lambda: late.events("saved") or "without cleanup" in late.log, TIMEOUT_S, "it ends")
+    assert bool(late.events("saved")) is (fate == "stays")

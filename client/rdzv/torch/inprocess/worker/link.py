@@ -48,6 +48,7 @@ from rdzv.torch.inprocess.signals.received import ReceivedSignals
 from rdzv.torch.inprocess.signals.sigterm import TERMINATED
 from rdzv.torch.inprocess.signals.warm_up import defer_handlers, stop_wrapping
 from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup, last_words
+from rdzv.torch.inprocess.worker.stateless import hears_that_it_is_outdated
 from rdzv.torch.launch import SHUTDOWN_S
 
 SIGNALLED_S = 10.0
@@ -217,6 +218,10 @@ class Link:
         return self.signalled or self.signals.ask_to_stop
 
     @property
+    def is_left_behind(self) -> bool:
+        return self.outdated or self._stands_by
+
+    @property
     def ranks_of_node(self) -> range:
         first = int(os.environ["RANK"]) - self.local_rank
         return range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
@@ -304,7 +309,11 @@ class Link:
         # A scheduler and torchrun each send SIGTERM. The second must not cut the cleanup short.
         # Nor must the one that torchrun sends when the first of several failed workers has exited.
         self._stop_listening(keep_handler=self.terminated or failed)
-        self._channel.sock.detach()
+        try:
+            if failed and not (self._released or self.is_left_behind or self._thread.is_alive()):
+                self.outdated = hears_that_it_is_outdated(self._channel)
+        finally:
+            self._channel.sock.detach()
 
     def await_second_signal(self) -> None:
         """Like the pool's, for a worker that a scheduler's SIGTERM has made fail by its loader."""

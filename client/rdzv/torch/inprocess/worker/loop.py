@@ -51,6 +51,7 @@ from rdzv.torch.inprocess.state.caches import Caches
 from rdzv.torch.inprocess.state.packing import Courier
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker import startup
+from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup
 from rdzv.torch.inprocess.worker.connect import connect
 from rdzv.torch.inprocess.worker.early_end import EarlyEnds
 from rdzv.torch.inprocess.worker.exchange import (
@@ -258,6 +259,8 @@ class _Trainer(Ordinary):
                     self._check_entered()
         except GeneratorExit:
             self._end(Did.FAIL, "it left the loop before the training was complete")
+            if link.is_left_behind:
+                exit_without_cleanup("it left the loop, and the job may have gone on without it")
             raise
         except BaseException as error:
             self._end(Did.FAIL, describe(error))
@@ -434,7 +437,8 @@ class _Trainer(Ordinary):
         restores = self._parts is not None or self._link.counts_steps
         # A script that loads its own state may have found that no step is left.
         half_built = is_rebuilding() and (restores or not is_success(error))
-        if not self._began or half_built or (restores and self._state.version <= BUILT):
+        is_old = self._link.is_left_behind or (restores and self._state.version <= BUILT)
+        if not self._began or half_built or is_old:
             exit_stateless(error)
 
     def _warn_at_the_end(self) -> None:

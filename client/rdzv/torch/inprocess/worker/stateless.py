@@ -5,7 +5,9 @@ half-loaded weights over the checkpoint.
 """
 
 import contextlib
+import select
 import sys
+import time
 import traceback
 from collections.abc import Iterator
 from typing import NoReturn
@@ -13,7 +15,25 @@ from typing import NoReturn
 from torch.distributed.elastic.multiprocessing.errors import ErrorHandler
 
 from rdzv.exits import is_success
+from rdzv.torch.inprocess.channel import Channel, Do, Order
 from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup
+
+VERDICT_S = 5.0
+"""An agent answers a failure at once, or after a second if it asks the server or awaits a signal.
+One that is frozen must leave the save most of its time.
+"""
+
+
+def hears_that_it_is_outdated(channel: Channel[Order]) -> bool:
+    """Read the orders after a failure. Only the agent knows whether the job has gone on."""
+    poller, deadline = select.poll(), time.monotonic() + VERDICT_S
+    poller.register(channel.sock, select.POLLIN)
+    while poller.poll(1000 * max(0.0, deadline - time.monotonic())):
+        if (order := channel.receive()) is None or order.what is Do.RELEASE:
+            break
+        if order.what is Do.STAND_BY or order.outdated:
+            return True
+    return False
 
 
 def exit_stateless(error: BaseException) -> NoReturn:

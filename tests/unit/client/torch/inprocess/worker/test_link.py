@@ -10,6 +10,7 @@ import pytest
 
 from rdzv import worker
 from rdzv.torch.inprocess.channel import Channel, Did, Do, Order, Update, new_socket
+from rdzv.torch.inprocess.worker import stateless
 from rdzv.torch.inprocess.worker.link import Link, Stay
 from tests.kit.wait import TIMEOUT_S
 
@@ -62,6 +63,32 @@ def test_a_signal_from_before_the_agents_word_does_not_count_as_passed_on(
     await_order(link, agent, 2)
     assert link.signals.any
     assert not link.must_stop
+
+
+@pytest.mark.parametrize(
+    ("verdict", "is_left_behind"),
+    [
+        (Order(Do.STAND_BY, 0), True),
+        (Order(Do.ENTER, 1, outdated=True), True),
+        (Order(Do.ENTER, 1), False),
+        (None, False),
+    ],
+)
+def test_a_worker_that_fails_hears_whether_the_job_has_gone_on(
+    ends: tuple[Link, Channel[Update]],
+    monkeypatch: pytest.MonkeyPatch,
+    verdict: Order | None,
+    is_left_behind: bool,
+) -> None:
+    link, agent = ends
+    link._thread = Mock(is_alive=lambda: False)  # It has ended before these orders came.
+    if verdict is None:
+        monkeypatch.setattr(stateless, "VERDICT_S", 0)
+    else:
+        for order in (Order(Do.SHUT, 0), verdict, Order(Do.RELEASE, 0)):
+            agent.send(order)
+    link.close(failed=True)
+    assert link.is_left_behind is is_left_behind
 
 
 def test_a_first_try_is_remembered_even_if_the_main_thread_sees_only_its_retry() -> None:
