@@ -4,7 +4,7 @@ import contextlib
 import os
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -26,6 +26,14 @@ HANDSHAKE_RECORD = 22
 
 CLIENT_HELLO_BYTES_MAX = 8 << 10
 """Two hellos with post-quantum keys take half of this. One of 64 KB can cost OpenSSL 80 ms."""
+
+KEPT_LISTS = (5, 47)
+"""The extensions `status_request` and `certificate_authorities`. OpenSSL keeps their entries for as
+long as the connection lives, at up to fifty times their size.
+"""
+
+KEPT_LIST_BYTES_MAX = 256
+"""Real clients send the first one empty, and the second not at all. This allows a few names."""
 
 HANDSHAKE_BYTES_MAX = 16 << 10
 """A real client's certificate chain takes a few KiB. One of 90 KB can cost OpenSSL 130 ms."""
@@ -105,6 +113,18 @@ def _refusal(reason: str, text: str) -> ssl.SSLError:
     return error
 
 
+def _extensions(hello: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the kind and size of each extension. OpenSSL refuses a hello that makes no sense."""
+    at = 38  # The message's header, the version and the random bytes come first.
+    for width in (1, 2, 1):  # The session id, the ciphers and the compression have these lengths.
+        at += width + int.from_bytes(hello[at : at + width])
+    at += 2
+    while at < len(hello):
+        size = int.from_bytes(hello[at + 2 : at + 4])
+        yield int.from_bytes(hello[at : at + 2]), size
+        at += 4 + size
+
+
 class TlsConnection(ssl.SSLObject):
     """Bounds the work of one call, because pacing can only stop between calls.
 
@@ -120,6 +140,9 @@ class TlsConnection(ssl.SSLObject):
 
     _records_left: float = RECORDS_MAX
     _hello_bytes = 0
+    _hello = b""
+    """The part of a hello that has arrived. It may span many records."""
+    _in_hello = False
     _handshake_bytes_left: float = HANDSHAKE_BYTES_MAX
     _header = b""
     _body_bytes_left = 0
@@ -161,7 +184,8 @@ class TlsConnection(ssl.SSLObject):
                 raise _refusal("CLIENT_WITHOUT_TLS", "the client does not speak TLS")
             self._body_bytes_left = int.from_bytes(self._header[3:], "big")
             self._handshake_bytes_left -= self._body_bytes_left
-            if self._header[0] == HANDSHAKE_RECORD:
+            self._in_hello = self._header[0] == HANDSHAKE_RECORD
+            if self._in_hello:
                 self._hello_bytes += self._body_bytes_left
             self._header = b""
             self._records_left -= 1
@@ -171,7 +195,20 @@ class TlsConnection(ssl.SSLObject):
             raise _refusal("CLIENT_HELLO_TOO_LARGE", "the ClientHello is too large")
         if self._handshake_bytes_left < 0:
             raise _refusal("HANDSHAKE_TOO_LARGE", "the handshake is too large")
-        self._body_bytes_left -= self.admitted.write(self.received.read(self._body_bytes_left))
+        part = self.received.read(self._body_bytes_left)
+        if self._in_hello:
+            self._check_hello(part)
+        self._body_bytes_left -= self.admitted.write(part)
+
+    def _check_hello(self, part: bytes) -> None:
+        """Look at a hello when its end arrives. OpenSSL does not parse it before that."""
+        self._hello += part
+        while len(self._hello) >= (end := 4 + int.from_bytes(self._hello[1:4])):
+            hello, self._hello = self._hello[:end], self._hello[end:]
+            for kind, size in _extensions(hello):
+                if kind in KEPT_LISTS and size > KEPT_LIST_BYTES_MAX:
+                    text = "the ClientHello lists too many CAs or OCSP responders"
+                    raise _refusal("CLIENT_HELLO_LIST_TOO_LONG", text)
 
 
 class TlsContext(ssl.SSLContext):

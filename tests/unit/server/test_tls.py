@@ -425,7 +425,7 @@ def test_an_oversized_client_hello_is_refused(files: Files) -> None:
         shake(server, client)
 
 
-def hello_with_key(group: int, key: bytes, offered: int) -> bytes:
+def hello_with_key(group: int, key: bytes, offered: int, *more: tuple[int, bytes]) -> bytes:
     def vector(length_bytes: int, data: bytes) -> bytes:
         return len(data).to_bytes(length_bytes, "big") + data
 
@@ -434,7 +434,7 @@ def hello_with_key(group: int, key: bytes, offered: int) -> bytes:
         13: vector(2, b"\4\3\x08\4"),
         10: vector(2, offered.to_bytes(2, "big")),
         51: vector(2, key and group.to_bytes(2, "big") + vector(2, key)),
-    }
+    } | dict(more)
     body = b"".join(kind.to_bytes(2, "big") + vector(2, one) for kind, one in extensions.items())
     return b"\1" + vector(3, b"\3\3" + bytes(33) + b"\0\2\x13\1\1\0" + vector(2, body))
 
@@ -459,6 +459,32 @@ def test_a_key_of_a_finite_field_is_refused_before_openssl_works_on_it(
             deliver(hello_with_key(0, b"", offered=23))
     with pytest.raises(ssl.SSLError, match=r"NO_SUITABLE_KEY_SHARE|BAD_KEY_SHARE"):
         deliver(hello_with_key(0x104, (4).to_bytes(1024, "big"), offered=0x104))
+
+
+@pytest.mark.parametrize("record_bytes", [50, 8_000])
+@pytest.mark.parametrize("retried", [False, True])
+@pytest.mark.parametrize("kind", tls.KEPT_LISTS)
+def test_t15_a_hello_cannot_make_its_connection_keep_a_long_list(
+    files: Files, kind: int, retried: bool, record_bytes: int
+) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
+
+    def greet(count: int) -> None:
+        entries = (b"\0\2\x30\0" if kind == 47 else b"\0\4\xa2\2\4\0") * count
+        listed = len(entries).to_bytes(2) + entries
+        extension = kind, listed if kind == 47 else b"\1" + listed + b"\0\0"
+        hellos = [hello_with_key(0, b"", 29)] * retried
+        incoming = ssl.MemoryBIO()
+        for hello in (*hellos, hello_with_key(29, b"\x09" + bytes(31), 29, extension)):
+            for at in range(0, len(hello), record_bytes):
+                part = hello[at : at + record_bytes]
+                incoming.write(b"\x16\3\3" + len(part).to_bytes(2) + part)
+        server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
+
+    with pytest.raises(ssl.SSLWantReadError):
+        greet(3)
+    with pytest.raises(ssl.SSLError, match="lists too many"):
+        greet(900)
 
 
 @pytest.mark.parametrize("start", [b"", b"\1\0\x1f\x3c" + bytes(38) + b"\x1f\x14"])
