@@ -64,7 +64,7 @@ class Absence:
         self._longest_away_s = max(self._longest_away_s, self._engine.away_s)
         self._napping_since = time.monotonic()
         yield
-        if self._overslept:
+        if self._has_overslept():
             self._woke_at = time.monotonic()
         elif self._may_have_missed_the_end():
             self._woke_in_doubt_at = time.monotonic()
@@ -159,7 +159,7 @@ class Absence:
         # The server cannot tell us, or has not yet. The others may have gone on alone.
         # It takes half of a lease to notice that the server is silent.
         lead_s, away_s = self._lead_s, self._engine.away_s
-        suspended = self._overslept or time.monotonic() < self._woke_at + 2 * LEAVING_S
+        suspended = self._has_overslept() or time.monotonic() < self._woke_at + 2 * LEAVING_S
         is_cut_off = paused_s > lead_s and away_s > lead_s / 2
         # Long local work hides a cut. A server that was stopped along with the job is no cut.
         is_cut_off |= is_idle and away_s > lead_s + LEAVING_S
@@ -171,14 +171,20 @@ class Absence:
 
         Once it has ended, the others wait only `REJOIN_S`, however long the lease is.
         """
-        if time.monotonic() - self._napping_since < CHECK_S + REJOIN_S:
-            return False
+        is_long = time.monotonic() - self._napping_since >= CHECK_S + REJOIN_S
+        return is_long and not self._world_lives()
+
+    def _world_lives(self) -> bool:
         answer: Latch[msg.AnyReply] = Latch()
         self._engine.submit(msg.Heartbeat(), answer.set)  # Its answer follows all that was pushed.
         is_current = answer.wait(ASK_S) and isinstance(answer.value, msg.Alive)
-        return not is_current or self._engine.view.ended is not None
+        return is_current and self._engine.view.ended is None
 
-    @property
-    def _overslept(self) -> bool:
-        """After a suspension, a signal handler may run before the napping thread has noticed it."""
-        return time.monotonic() - self._napping_since > CHECK_S + self._engine.lease_s
+    def _has_overslept(self) -> bool:
+        """After a suspension, a signal handler may run before the napping thread has noticed it.
+
+        The server may have been suspended too. Nobody has gone on if it still has this world.
+        """
+        if time.monotonic() - self._napping_since <= CHECK_S + self._engine.lease_s:
+            return False
+        return not (self._session is not None and self._world_lives() and self.in_touch)

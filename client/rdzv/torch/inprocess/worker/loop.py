@@ -84,6 +84,11 @@ StepCheck = Rates | Schedule | Seeds | Splits | StepGenerators | Weights
 TIMEOUT_MIN = timedelta(milliseconds=1)
 """torch counts in milliseconds. With 0, some of its waits fail at once and others never end."""
 
+LEFT_LATE = (
+    "the job may have gone on without it. It left the loop by `break`, or by an exception outside "
+    "`with world:`, which cannot be shown"
+)
+
 startup.prepare()
 
 
@@ -260,7 +265,7 @@ class _Trainer(Ordinary):
         except GeneratorExit:
             self._end(Did.FAIL, "it left the loop before the training was complete")
             if link.is_left_behind:
-                exit_without_cleanup("it left the loop, and the job may have gone on without it")
+                exit_without_cleanup(LEFT_LATE)
             raise
         except BaseException as error:
             self._end(Did.FAIL, describe(error))

@@ -202,6 +202,24 @@ def test_s39_a_suspension_within_a_long_lease_keeps_the_save_only_if_the_world_s
     assert not absence.is_left_behind(LAST, None, 0.0)
 
 
+@pytest.mark.parametrize(
+    ("session", "ended", "is_behind"), [(7, None, False), (8, None, True), (7, "lost", True)]
+)
+def test_s39_a_suspension_beyond_the_lease_keeps_the_save_if_the_server_has_kept_its_world(
+    clock: SimpleNamespace, session: int, ended: str | None, is_behind: bool
+) -> None:
+    engine: Any = SimpleNamespace(
+        lease_s=10.0, away_s=0.0, connected=True, welcome=SimpleNamespace(epoch=1, session=7),
+        submit=lambda _, callback: callback(Alive()), view=SimpleNamespace(ended=ended),
+    )  # fmt: skip
+    absence = Absence(engine)
+    with absence.napping():
+        clock.now += 18
+        engine.welcome.session = session
+        assert absence.is_left_behind(LAST, None, 0.0) is is_behind
+    assert absence.is_left_behind(LAST, None, 0.0) is is_behind
+
+
 def test_each_outage_is_seen_once_even_if_the_connection_between_two_was_missed(
     clock: SimpleNamespace,
 ) -> None:
