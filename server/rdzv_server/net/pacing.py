@@ -61,6 +61,11 @@ together, so they get in line. This much time lets fifty of them wait for each o
 GAP_S = 0.02
 """Between the long requests of heavy runs, all others get ten turns. A hello needs about five."""
 
+FLOOR_S = 0.05
+"""A heavy run with many short requests may go on this long before the next one's turn. That equals
+another's long request. With a single slice, the heartbeats of a large job would pile up.
+"""
+
 NAP_S = 0.005
 """While only resting runs have work, the loop sleeps this long. The shortest rest is a gap."""
 
@@ -220,6 +225,8 @@ class Pace:
         """These outlive their connections, or a reconnect would cancel the debt."""
         self._gap_until: float | None = None
         """Heavy runs wait during a gap. Only `_serve` ends it, so input cannot jump the line."""
+        self._floor: Share | None = None
+        """The one heavy run that may work during the gap."""
         self._exhausted = 0
         self._per_run_s = PER_TURN_S
         self._queue: dict[Share, None] = {}
@@ -282,7 +289,8 @@ class Pace:
         return until > self._time_set_at and until > self.now()
 
     def _gives_way(self, share: Share) -> bool:
-        return self._gap_until is not None and share.heavy_until > self._time_set_at
+        is_heavy = share.heavy_until > self._time_set_at
+        return is_heavy and self._gap_until is not None and share is not self._floor
 
     def charge(self, share: Share, spent_s: float) -> None:
         """Take time from a run's share. A pause of the whole process does not put it into debt."""
@@ -302,7 +310,7 @@ class Pace:
             share.rests_until = min(until, now + (DEBT_S_MAX - DEBT_S_FREE) / DEBT_PAID)
             share.heavy_until = now + HEAVY_S
             if any(other is not share and other.heavy_until > now for other in self._debtors):
-                self._gap_until = now + GAP_S
+                self._gap_until, self._floor = now + GAP_S, None
         self._debtors.add(share)
 
     def spend(self, share: Share, step: Action) -> None:
@@ -356,7 +364,7 @@ class Pace:
     def _serve_shares(self) -> None:
         now = self.begin()  # Turns must pass even if every run is still paying for an excess.
         if self._gap_until is not None and now >= self._gap_until:
-            self._gap_until = None
+            self._gap_until = self._floor = None
         spent_s = 0.0
         for share in list(self._queue):
             if self._gives_way(share):
@@ -377,6 +385,15 @@ class Pace:
                 if share.waiting:
                     self._queue[share] = None
             spent_s += had_s - share.left_s
+            if had_s > 0 and share.heavy_until > now:
+                self._pass_floor(share)
+
+    def _pass_floor(self, share: Share) -> None:
+        """Let a heavy run that was just served go on while it has work."""
+        if share is self._floor and not share.waiting:
+            self._gap_until = self.now()
+        elif self._gap_until is None and share.waiting and not self.rests(share):
+            self._gap_until, self._floor = self.now() + FLOOR_S, share
 
     def _end_turn(self) -> None:
         self.in_turn = False

@@ -393,6 +393,20 @@ def test_l10_the_long_requests_of_many_runs_come_in_a_line_with_gaps(runs: int) 
     assert [account for account, _ in served] == [share.account for share in heavy] * 4
 
 
+def test_l10_a_heavy_run_with_short_requests_gets_about_as_much_time_as_the_others() -> None:
+    loop, served = Loop(), list[tuple[str, float]]()
+    *hogs, large = [loop.pace.share(name) for name in (*"0123456789", "large")]
+    for share in (*hogs, large):
+        request(loop, share, 0.05, [])
+    for _ in range(1_000):
+        request(loop, large, 0.0001, served)
+    while large.waiting:
+        loop.turn(after_s=0.0001)
+        for share in hogs:
+            request(loop, share, 0.05, served)
+    assert len(hogs) <= len(served) - 1_000 <= 4 * len(hogs)
+
+
 @pytest.mark.parametrize(("ago_s", "waits"), [(1, True), (HEAVY_S + 1, False)])
 def test_a_run_waits_between_its_long_requests_only_beside_another_heavy_one(
     loop: Loop, ago_s: float, waits: bool
