@@ -174,7 +174,8 @@ class Share:
         """Who pays later for long requests. A share that all runs use has nobody."""
         self.left_s = self.waiting_since = self.excess_s = self.excess_until = 0.0
         self.turn = self.exhausted_in = -1
-        self.heavy_until = self.rests_until = -math.inf
+        self.heavy_until = -math.inf
+        self.rests_until = -math.inf
         """If this is in the past, the distance shows how much of its free debt is left."""
         self.waiting: OrderedDict[Action, None] = OrderedDict()
         """Deferred work, in order. Entries that a turn does not reach cost it nothing."""

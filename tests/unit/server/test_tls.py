@@ -439,6 +439,11 @@ def hello_with_key(group: int, key: bytes, offered: int, *more: tuple[int, bytes
     return b"\1" + vector(3, b"\3\3" + bytes(33) + b"\0\2\x13\1\1\0" + vector(2, body))
 
 
+def in_records(hello: bytes, size: int) -> bytes:
+    parts = (hello[at : at + size] for at in range(0, len(hello), size))
+    return b"".join(b"\x16\3\3" + len(part).to_bytes(2) + part for part in parts)
+
+
 @pytest.mark.parametrize("record_bytes", [50, 2_000])
 @pytest.mark.parametrize("retried", [False, True])
 def test_a_key_of_a_finite_field_is_refused_before_openssl_works_on_it(
@@ -449,9 +454,7 @@ def test_a_key_of_a_finite_field_is_refused_before_openssl_works_on_it(
     end = server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True)
 
     def deliver(hello: bytes) -> None:
-        for at in range(0, len(hello), record_bytes):
-            part = hello[at : at + record_bytes]
-            incoming.write(b"\x16\3\3" + len(part).to_bytes(2, "big") + part)
+        incoming.write(in_records(hello, record_bytes))
         end.do_handshake()
 
     if retried:
@@ -476,9 +479,7 @@ def test_t15_a_hello_cannot_make_its_connection_keep_a_long_list(
         hellos = [hello_with_key(0, b"", 29)] * retried
         incoming = ssl.MemoryBIO()
         for hello in (*hellos, hello_with_key(29, b"\x09" + bytes(31), 29, extension)):
-            for at in range(0, len(hello), record_bytes):
-                part = hello[at : at + record_bytes]
-                incoming.write(b"\x16\3\3" + len(part).to_bytes(2) + part)
+            incoming.write(in_records(hello, record_bytes))
         server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
 
     with pytest.raises(ssl.SSLWantReadError):
