@@ -22,7 +22,8 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from rdzv.torch import elastic
-from rdzv.torch.inprocess.worker.link import UNWIND_S, Link, Stay
+from rdzv.torch.inprocess.worker.link import UNWIND_S, Link
+from rdzv.torch.inprocess.worker.stay import Stay
 from tests.elastic import trainer
 from tests.elastic.trainer import PACE_S, start_children
 from tests.kit import roles

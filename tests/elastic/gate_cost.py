@@ -9,7 +9,7 @@ import torch
 
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker.gate import StepGate
-from rdzv.torch.inprocess.worker.link import Stay
+from rdzv.torch.inprocess.worker.stay import Stay
 
 ROUNDS, STEPS = 5, 10
 

@@ -26,6 +26,7 @@ from rdzv.torch.inprocess.agent.endings import (
 )
 from rdzv.torch.inprocess.agent.entry import EntryDeadline, Limit
 from rdzv.torch.inprocess.agent.joins import BackgroundJoin
+from rdzv.torch.inprocess.agent.last_step import LastStep
 from rdzv.torch.inprocess.agent.network.monitor import NetworkMonitor
 from rdzv.torch.inprocess.agent.pool import Pool
 from rdzv.torch.inprocess.agent.requests import Requests
@@ -44,10 +45,8 @@ from rdzv.torch.inprocess.agent.stopping import Stopping
 from rdzv.torch.inprocess.agent.tallies import TallyRelay
 from rdzv.torch.inprocess.channel import Did, Do, Order, Update
 from rdzv.torch.inprocess.patience import (
-    AGREE_S,
     CHECK_S,
     COMPLETE_S,
-    FOLLOW_S,
     LEAVING_S,
     STARTUP_S,
     STOPPING_S,
@@ -97,9 +96,8 @@ class Supervisor:
         Workers that take longer may be waiting for it in a collective.
         """
         self._retries = Retries()
-        self._none_stays = False
-        """No node of the world will be left to carry its state on."""
         self._entry = EntryDeadline()
+        self._last_step = LastStep(node.engine, pool, self._server, self._entry, self._leaving)
         self._new, self._newcomers = True, ""
         self.crash = ""
         """The unexpected error that has ended the thread's work."""
@@ -251,7 +249,7 @@ class Supervisor:
             self._failure = str(failure)
             self._step_aside(self._failure)
             # A `finally` block may be saving the only state.
-            only_state = self._none_stays or self._entry.is_needed
+            only_state = self._last_step.none_stays or self._entry.is_needed
             self._stopping.after_failure(
                 time.monotonic(),
                 self._timeout_s,
@@ -279,12 +277,12 @@ class Supervisor:
         if departure := self._departure.of_node():
             self._log(logging.WARNING, f"this node leaves the job: {departure}")
             # Otherwise it leaves when its workers have exited, since that may end the run.
-            if not self._none_stays or self._join.stage is not None:
+            if not self._last_step.none_stays or self._join.stage is not None:
                 self._node.leave("drained", departure)
             self.left = departure
         elif not isinstance(self._join.reply, msg.Error):
             self._log(logging.WARNING, f"the workers of this node cannot go on: {reason}")
-            if self._none_stays and self._join.stage is None:
+            if self._last_step.none_stays and self._join.stage is None:
                 self._rejoins_for = reason  # The save keeps its generation, and all of its time.
             else:
                 self._join.send("starting", reason)
@@ -313,7 +311,7 @@ class Supervisor:
 
     def _train(self, generation: Generation) -> str:
         """Wait until the world must end. Return the reason, unless the server knows it."""
-        pool, self._none_stays = self._pool, generation.world_size == 1
+        pool, self._last_step.none_stays = self._pool, generation.world_size == 1
         generation.lifetime.ended.then(pool.wake)
         generation.lifetime.over.then(pool.wake)
         asked = self._server.await_key(generation, PAUSE_KEY)
@@ -347,52 +345,14 @@ class Supervisor:
             elif leaving := self._leaving():
                 reason = f"{self._node.client.options.node_id} is leaving: {leaving}"
                 self._server.ask(operations.kv_set(generation.fence, PAUSE_KEY, reason))
-            self._stop_at_one_step(generation, until, reason or generation.ended.reason)
+            why = reason or generation.ended.reason
+            is_new = self._new and bool(self._newcomers)
+            self._last_step.reach(generation, until, why, self._timeout_s, is_new=is_new)
         if not generation.over and (found := pool.first(Did.BREAK)):
             reason = f"a collective of {found[0]} failed: {found[1].text}"
             if self._newcomers and self._up is not generation:
                 reason = f"the world could not start with the new {self._newcomers}: {reason}"
         return reason
-
-    def _stop_at_one_step(
-        self, generation: Generation, until: Callable[..., bool], reason: str
-    ) -> None:
-        """Let every rank catch up with the one that is furthest, and stop there."""
-        pool = self._pool
-        pool.order(Do.HOLD)
-        if not until(lambda: not pool.silent(Did.HOLD), self._timeout_s):
-            return
-        begun = [worker.said[Did.HOLD].steps for worker in pool.workers]
-        is_empty = self._new and self._newcomers and self._leaving()  # It has nothing to hand over.
-        if None in begun or is_empty:  # No step says where to stop, or gives other signals time.
-            self._entry.is_cut_short = generation.ended.kind == "scale_up"
-            if not self._entry.is_cut_short:
-                until(self._leaving, FOLLOW_S / 2)
-                self._ask_who_stays(generation, until)
-            return
-        # One step in each world keeps the job going while changes follow each other.
-        own = max([1, *filter(None, begun)]), bool(self._leaving())
-        meeting = self._server.meet(generation, "last-step", own)
-        limit_s = min(self._timeout_s, AGREE_S if self._leaving() else math.inf)
-        if until(meeting.is_set, limit_s) and isinstance(meeting.value, msg.Released):
-            said = payloads(meeting.value, tuple[int, bool])
-            self._none_stays = all(leaves for _, leaves in said)
-            pool.order(Do.STOP_AFTER, reason, max(step for step, _ in said), leaves=own[1])
-            # An evaluation may last hours. A hang ends with the timeout of a collective, and a node
-            # that is leaving has its own deadline. An operator may drain a node because it hangs.
-            until(lambda: pool.first(Did.PAUSE) or self._node.engine.view.draining)
-            if until(lambda: pool.first(Did.PAUSE), self._timeout_s):
-                until(lambda: not pool.silent(Did.PAUSE), FOLLOW_S)
-            if any(leaves for _, leaves in said):
-                self._ask_who_stays(generation, until)
-
-    def _ask_who_stays(self, generation: Generation, until: Callable[..., bool]) -> None:
-        """The others may have got their signals just after the first node did."""
-        if not self._none_stays:
-            meeting = self._server.meet(generation, "stopped", bool(self._leaving()), FOLLOW_S)
-            until(meeting.is_set, FOLLOW_S)
-            if isinstance(meeting.value, msg.Released):
-                self._none_stays = all(payloads(meeting.value, bool))
 
     def _note_entry(self, generation: Generation, meeting: list[Latch[msg.AnyReply]]) -> None:
         """Break a world whose ranks do not connect. Behind a firewall they would only wait.

@@ -7,7 +7,8 @@ from rdzv.exits import is_success
 from rdzv.torch.inprocess.patience import EARLY_ENDS_MAX, LEFT_IDLE, LEFT_ON_SIGNAL, PREMATURE
 from rdzv.torch.inprocess.worker.exchange import TORN, Doubt, TrainingState
 from rdzv.torch.inprocess.worker.groups import is_collective_error
-from rdzv.torch.inprocess.worker.link import Link, Stay
+from rdzv.torch.inprocess.worker.link import Link
+from rdzv.torch.inprocess.worker.stay import Stay
 from rdzv.torch.inprocess.worker.tally import SETTLE_S
 
 log = logging.getLogger("rdzv")

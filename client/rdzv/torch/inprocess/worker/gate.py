@@ -32,7 +32,7 @@ from rdzv.torch.inprocess.state.heap import instances
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup
 from rdzv.torch.inprocess.worker.groups import CollectiveMark, describe, is_collective_error
-from rdzv.torch.inprocess.worker.link import Link, WorldEnded
+from rdzv.torch.inprocess.worker.link import Link
 from rdzv.torch.inprocess.worker.outer import (
     Classes,
     OuterSteps,
@@ -41,6 +41,7 @@ from rdzv.torch.inprocess.worker.outer import (
     callers_of_step,
     wraps,
 )
+from rdzv.torch.inprocess.worker.stay import WorldEnded
 from rdzv.torch.inprocess.worker.undo import Buffers, Modes, Types, has_torn, witnesses_of
 from rdzv.torch.logs import NameWarning
 

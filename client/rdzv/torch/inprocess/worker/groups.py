@@ -27,8 +27,9 @@ from rdzv.torch.inprocess.patches.checkpoints import kill_helper, pin_checkpoint
 from rdzv.torch.inprocess.patches.threads import ABANDON_S, abandon
 from rdzv.torch.inprocess.patches.wrapping import watch_messages, watch_waits
 from rdzv.torch.inprocess.worker.gap import COLLECTIVES, Gap, refusal, refuse_saves
-from rdzv.torch.inprocess.worker.link import Link, Stay, WorldEnded
+from rdzv.torch.inprocess.worker.link import Link
 from rdzv.torch.inprocess.worker.sleep import Sleep
+from rdzv.torch.inprocess.worker.stay import Stay, WorldEnded
 from rdzv.torch.inprocess.worker.subgroups import Subgroups
 from rdzv.torch.inprocess.worker.tally import break_if_ahead, report_if_doubted
 from rdzv.torch.port import LOOPBACK

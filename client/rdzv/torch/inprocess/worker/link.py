@@ -16,10 +16,9 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from types import FrameType
-from typing import Any, Literal, NoReturn
+from typing import Literal, NoReturn
 
 from rdzv import children, interfaces, worker
 from rdzv.engine import forks
@@ -49,6 +48,7 @@ from rdzv.torch.inprocess.signals.sigterm import TERMINATED
 from rdzv.torch.inprocess.signals.warm_up import defer_handlers, stop_wrapping
 from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup, last_words
 from rdzv.torch.inprocess.worker.stateless import hears_that_it_is_outdated
+from rdzv.torch.inprocess.worker.stay import Interrupted, Stay, WorldEnded
 from rdzv.torch.launch import SHUTDOWN_S
 
 SIGNALLED_S = 10.0
@@ -71,55 +71,6 @@ ORPHAN_LOOK_S = 0.05
 
 INTERRUPT = signal.SIGURG
 """Gets the main thread out of long work. SIGTERM may belong to the script, and this one is free."""
-
-
-class WorldEnded(BaseException):
-    """Leaves the body of a world that has ended. `except Exception` does not catch it."""
-
-
-class Interrupted(SystemExit):
-    """Ends a stopping worker that has reached no step, wherever it is."""
-
-
-@dataclass(eq=False)
-class Stay:
-    """This worker's time in one world."""
-
-    number: int
-    reason: str
-    environment: dict[str, str] = field(default_factory=dict)
-    """It is empty for the world in which torchrun started the process."""
-    over: str = ""
-    """The reason why no further step may change the weights."""
-    retries: int = 0
-    steps: int = 0
-    own_steps: int = 0
-    """Those of optimizers that `elastic` was not given. They only show that the world works."""
-    joins_training: bool = False
-    """Other ranks have made such steps in earlier worlds, and this one has not."""
-    refused_steps: int = 0
-    owes_step: bool = False
-    """One of those refusals has hit the training, and not an evaluation."""
-    step_failed: bool = False
-    """DDP has raised an error that was not a collective's."""
-    held: bool = False
-    reports_step: bool = False
-    last: Order | None = None
-    """The order that names the last step."""
-    doubted_at: float = math.inf
-    """When it completed the block, if that may be too early and the agent has yet to be told."""
-    early_peers: tuple[Order, ...] = ()
-    groups: Mapping[int, Any] = field(default_factory=dict)
-    """Weak references to its process groups, by their keys in a tally."""
-
-    @property
-    def all_steps(self) -> int:
-        return self.steps + self.own_steps
-
-    @property
-    def has_one_node(self) -> bool:
-        size = self.environment.get("WORLD_SIZE", os.environ.get("WORLD_SIZE"))
-        return size == os.environ.get("LOCAL_WORLD_SIZE")
 
 
 def main_frame() -> FrameType:

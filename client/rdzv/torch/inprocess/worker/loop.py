@@ -69,10 +69,11 @@ from rdzv.torch.inprocess.worker.groups import (
     destroy_group_at_exit,
     is_collective_error,
 )
-from rdzv.torch.inprocess.worker.link import Interrupted, Link, Stay, WorldEnded, main_frame
+from rdzv.torch.inprocess.worker.link import Link, main_frame
 from rdzv.torch.inprocess.worker.ordinary import Load, Ordinary
 from rdzv.torch.inprocess.worker.release import release_old_world
 from rdzv.torch.inprocess.worker.stateless import exit_stateless, without_cleanup
+from rdzv.torch.inprocess.worker.stay import Interrupted, Stay, WorldEnded
 from rdzv.torch.inprocess.worker.tally import remember_groups, report_tally
 from rdzv.torch.inprocess.worker.transfers import Transfers
 from rdzv.torch.inprocess.worker.world import World

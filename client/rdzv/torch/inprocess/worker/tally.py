@@ -17,7 +17,8 @@ from torch.distributed import distributed_c10d as c10d
 
 from rdzv.torch.inprocess.channel import Tally
 from rdzv.torch.inprocess.patches.checkpoints import is_any_save_under_way
-from rdzv.torch.inprocess.worker.link import Link, Stay
+from rdzv.torch.inprocess.worker.link import Link
+from rdzv.torch.inprocess.worker.stay import Stay
 
 DEFAULT = -1
 """The key of the default group. That of any other is a checksum."""

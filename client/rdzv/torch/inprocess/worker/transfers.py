@@ -16,7 +16,8 @@ import torch.distributed as dist
 from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 from torch.distributed import utils
 
-from rdzv.torch.inprocess.worker.link import Link, WorldEnded
+from rdzv.torch.inprocess.worker.link import Link
+from rdzv.torch.inprocess.worker.stay import WorldEnded
 
 LOOK_MIN_S, LOOK_MAX_S, LOOK_SHARE = 0.0001, 0.05, 1 / 16
 """The pause between two looks at a transfer is this share of its age, which bounds the delay."""

@@ -187,7 +187,7 @@ def test_a_node_that_is_leaving_does_not_wait_long_for_a_silent_server(
 ) -> None:
     a, _ = pair(cluster)
     a.sets_timeout(10 * TIMEOUT_S)
-    monkeypatch.setattr("rdzv.torch.inprocess.agent.supervisor.AGREE_S", 0)
+    monkeypatch.setattr("rdzv.torch.inprocess.agent.last_step.AGREE_S", 0)
     monkeypatch.setattr(a.supervisor._server, "meet", lambda *_: Latch())
     a.supervisor.leave("it got SIGTERM")
     a.gets(Do.HOLD)

@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker.gate import StepGate
-from rdzv.torch.inprocess.worker.link import Stay
+from rdzv.torch.inprocess.worker.stay import Stay
 
 pytestmark = pytest.mark.torch
 

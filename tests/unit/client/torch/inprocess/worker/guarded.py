@@ -10,7 +10,8 @@ import torch._dynamo  # The first optimizer would import it, which sets a variab
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker.gate import StepGate
-from rdzv.torch.inprocess.worker.link import Link, Stay
+from rdzv.torch.inprocess.worker.link import Link
+from rdzv.torch.inprocess.worker.stay import Stay
 
 
 class Flag:

@@ -8,7 +8,7 @@ from rdzv.torch.inprocess.checks.laps import Laps
 from rdzv.torch.inprocess.worker import early_end
 from rdzv.torch.inprocess.worker.early_end import EarlyEnds
 from rdzv.torch.inprocess.worker.exchange import TORN, Doubt
-from rdzv.torch.inprocess.worker.link import WorldEnded
+from rdzv.torch.inprocess.worker.stay import WorldEnded
 from rdzv.torch.inprocess.worker.tally import SETTLE_S
 
 VERSION = 30

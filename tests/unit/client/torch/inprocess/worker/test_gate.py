@@ -13,7 +13,7 @@ from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker import gate
 from rdzv.torch.inprocess.worker.gate import Iterations, StepGate
-from rdzv.torch.inprocess.worker.link import Stay, WorldEnded
+from rdzv.torch.inprocess.worker.stay import Stay, WorldEnded
 from tests.unit.client.torch.inprocess.worker.guarded import Guarded, train
 
 pytestmark = pytest.mark.torch

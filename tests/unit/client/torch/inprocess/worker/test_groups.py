@@ -25,7 +25,7 @@ from rdzv.torch.inprocess.worker.groups import (
     open_files,
     open_store,
 )
-from rdzv.torch.inprocess.worker.link import Stay
+from rdzv.torch.inprocess.worker.stay import Stay
 from rdzv.torch.port import bind_free_port
 from tests.kit.wait import TIMEOUT_S, until
 from tests.unit.client.torch.inprocess.alone import init_alone

@@ -11,7 +11,8 @@ import pytest
 from rdzv import worker
 from rdzv.torch.inprocess.channel import Channel, Did, Do, Order, Update, new_socket
 from rdzv.torch.inprocess.worker import stateless
-from rdzv.torch.inprocess.worker.link import Link, Stay
+from rdzv.torch.inprocess.worker.link import Link
+from rdzv.torch.inprocess.worker.stay import Stay
 from tests.kit.wait import TIMEOUT_S
 
 

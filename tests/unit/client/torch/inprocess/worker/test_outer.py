@@ -14,7 +14,7 @@ import torch._dynamo  # The first optimizer would import it, which sets a variab
 
 from rdzv.torch.inprocess.state.parts import Parts
 from rdzv.torch.inprocess.worker import gate, outer
-from rdzv.torch.inprocess.worker.link import WorldEnded
+from rdzv.torch.inprocess.worker.stay import WorldEnded
 from tests.unit.client.torch.inprocess.worker.guarded import Guarded, train
 
 pytestmark = pytest.mark.torch

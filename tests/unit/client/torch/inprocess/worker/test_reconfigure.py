@@ -6,7 +6,7 @@ import pytest
 
 from rdzv.torch.inprocess.patience import PROGRESS_STEPS
 from rdzv.torch.inprocess.worker import reconfigure
-from rdzv.torch.inprocess.worker.link import Stay
+from rdzv.torch.inprocess.worker.stay import Stay
 
 pytestmark = pytest.mark.torch
 

@@ -10,7 +10,8 @@ import pytest
 import torch
 from torch.distributed import utils
 
-from rdzv.torch.inprocess.worker.link import Stay, WorldEnded, main_frame
+from rdzv.torch.inprocess.worker.link import main_frame
+from rdzv.torch.inprocess.worker.stay import Stay, WorldEnded
 from rdzv.torch.inprocess.worker.transfers import Transfers
 from tests.kit.wait import TIMEOUT_S, stays, until
 

@@ -10,7 +10,7 @@ import torch
 import torch._dynamo  # The first optimizer would import it, which sets a variable.
 
 from rdzv.torch.inprocess.state.parts import Parts
-from rdzv.torch.inprocess.worker.link import WorldEnded
+from rdzv.torch.inprocess.worker.stay import WorldEnded
 from rdzv.torch.inprocess.worker.undo import has_torn
 from tests.unit.client.torch.inprocess.worker.guarded import Guarded, train
 
