@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 import threading
 import time
 from pathlib import Path
@@ -103,13 +104,18 @@ def evaluates(**_: object) -> None:
 
 
 def reads(**_: object) -> None:
-    """After a step, wait for a batch. With RAISES, the read fails there on release."""
+    """After a step, wait for a batch. With RAISES, the read fails there on release.
+
+    With EXITS, the script then ends with 0, as at a time limit.
+    """
     model = torch.nn.Linear(1, 1)
     optimizer, place = torch.optim.SGD(model.parameters()), os.environ.get("RAISES", "")
 
     def read() -> None:
         report("reads")
         until(Path(f"{os.environ[EVENTS]}.released").exists, 9 * TIMEOUT_S, "its release")
+        if "EXITS" in os.environ:
+            sys.exit(0)
         raise ConnectionError("the data server has hung up")
 
     try:

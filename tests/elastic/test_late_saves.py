@@ -165,3 +165,25 @@ def test_a_script_that_raises_saves_only_if_the_job_has_not_gone_on(
     signal_host(late, signal.SIGCONT)
     until(lambda: late.events("saved") or "without cleanup" in late.log, TIMEOUT_S, "it ends")
     assert bool(late.events("saved")) is (fate == "stays")
+
+
+@pytest.mark.parametrize("fate", ["overtaken", "expired", "without a server"])
+def test_a_script_that_exits_with_0_saves_unless_the_server_has_a_later_world(
+    cluster: Cluster, fate: str
+) -> None:
+    job = Job(cluster, "1:2" if fate == "overtaken" else "2", restarts=0)
+    late = job.add("late_saves:reads", BOTH, environment={"RAISES": "in the block", "EXITS": "1"})
+    other = job.add("late_saves:reads", BOTH)
+    late.wait_for("reads", timeout_s=2 * TIMEOUT_S)
+    late.logs(ELASTIC)
+    signal_host(late, signal.SIGSTOP)
+    until(lambda: job.server.status(RUN).ended, TIMEOUT_S, "the suspended node is lost")
+    if fate == "overtaken":
+        other.logs("group rank 0 of 1")
+    elif fate == "without a server":
+        job.server.kill()
+    stays(lambda: not late.events("saved"), 3 * CHECK_S, "the suspension outlasts the lease")
+    late.release()
+    signal_host(late, signal.SIGCONT)
+    until(lambda: late.events("saved") or "without cleanup" in late.log, TIMEOUT_S, "it ends")
+    assert bool(late.events("saved")) is (fate != "overtaken")

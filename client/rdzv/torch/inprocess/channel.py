@@ -59,6 +59,8 @@ class Do(_Kind):
     """The job goes on without this node."""
     FINISH = "finish"
     """All workers have completed the loop."""
+    CLEAN_UP = "clean_up"
+    """The script may save after its EXIT."""
     STOP = "stop"
     """torchrun passes a signal on now, and will kill the workers that outlast its timeout."""
     RELEASE = "release"
@@ -98,7 +100,7 @@ class Did(_Kind):
     """It may have left the block too early. The others compare its `tally` with their own."""
     EXIT = "exit"
     """It has left the loop on purpose, and does not wait for the others. It has a text only if a
-    signal was the cause.
+    signal was the cause. The agent answers with CLEAN_UP or STAND_BY.
     """
     LEAVE = "leave"
     """It wants its node to leave the job."""

@@ -14,7 +14,7 @@ from rdzv.engine.latch import Latch
 from rdzv.torch.inprocess.patience import CHECK_S, LEAVING_S, STARTUP_S
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.limits import DEFAULT_LEASE_MS, REJOIN_S
+from rdzv_proto.limits import DEFAULT_LEASE_MS, MEMBERS_PER_RUN_MAX, REJOIN_S
 
 NO_CLEANUP = (
     "the job may have gone on without this node. So its workers skip the script's cleanup, "
@@ -23,6 +23,9 @@ NO_CLEANUP = (
 
 ASK_S = 1.0
 """A signal's handler waits this long for the server. A save needs the rest of its 30 s."""
+
+CONFIRM_S = 3.0
+"""After a suspension, the agent may have to connect first. A worker waits 5 s for its verdict."""
 
 _OTHERS_HAVE_THE_RUN = ErrorCode.RUN_FINISHED, ErrorCode.FENCED, ErrorCode.POLICY_MISMATCH
 
@@ -166,6 +169,16 @@ class Absence:
         is_cut_off |= time.monotonic() < self._woke_in_doubt_at + 2 * LEAVING_S
         return suspended or (own.world_size > 1 and (is_cut_off or self._may_have_missed_the_end()))
 
+    def is_overtaken(self, own: Generation | None) -> bool:
+        """True only if the server shows a later generation. Silence may mean that it is down."""
+        ask = msg.Members(run=self._engine.run, offset=MEMBERS_PER_RUN_MAX)  # It needs no rows.
+        deadline = time.monotonic() + CONFIRM_S
+        reply = self._ask(ask, CONFIRM_S)
+        if isinstance(reply, msg.Error):  # It went out in a session that had expired.
+            reply = self._ask(ask, deadline - time.monotonic())
+        newest = reply.fence if isinstance(reply, msg.MemberPage) else None
+        return own is not None and newest is not None and newest > own.fence
+
     def _may_have_missed_the_end(self) -> bool:
         """True after a long nap, unless the server says that the world still lives.
 
@@ -175,10 +188,14 @@ class Absence:
         return is_long and not self._world_lives()
 
     def _world_lives(self) -> bool:
+        reply = self._ask(msg.Heartbeat(), ASK_S)  # It follows all that was pushed.
+        return isinstance(reply, msg.Alive) and self._engine.view.ended is None
+
+    def _ask(self, request: msg.AnyRequest, timeout_s: float) -> msg.AnyReply | None:
         answer: Latch[msg.AnyReply] = Latch()
-        self._engine.submit(msg.Heartbeat(), answer.set)  # Its answer follows all that was pushed.
-        is_current = answer.wait(ASK_S) and isinstance(answer.value, msg.Alive)
-        return is_current and self._engine.view.ended is None
+        self._engine.submit(request, answer.set)
+        answer.wait(max(0.0, timeout_s))
+        return answer.value
 
     def _has_overslept(self) -> bool:
         """After a suspension, a signal handler may run before the napping thread has noticed it.

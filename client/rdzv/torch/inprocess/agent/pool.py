@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from rdzv.engine import forks
@@ -91,6 +92,8 @@ class LocalWorker:
     """The text of its last RESTORE."""
     is_proven: bool = False
     """It has got past its first steps, so its arguments and its data work."""
+    has_verdict: bool = False
+    """It has been told whether its cleanup may follow its EXIT."""
     gone: bool = False
 
     def __str__(self) -> str:
@@ -161,6 +164,15 @@ class Pool:
     def tell_all(self, order: Order) -> None:
         for worker in self.workers:
             worker.channel.send(order)
+
+    def answer_exits(self, may_save: Callable[[], bool]) -> None:
+        """A worker that has left the loop on purpose waits for this before its cleanup."""
+        due = [one for one in self.workers if Did.EXIT in one.said and not one.has_verdict]
+        if due:
+            verdict = Order(Do.CLEAN_UP if may_save() else Do.STAND_BY, self.world)
+            for worker in due:
+                worker.has_verdict = True
+                worker.channel.send(verdict)
 
     def ask_for_step(self) -> None:
         """Make `awaits_step` true until a worker begins one. Some scripts never do."""

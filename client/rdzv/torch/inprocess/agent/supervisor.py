@@ -295,6 +295,13 @@ class Supervisor:
         reply, is_idle = self._join.reply, self._pool.awaits_step
         return self._absence.is_left_behind(self._generation, reply, paused_s, is_idle=is_idle)
 
+    def _may_save_at_exit(self) -> bool:
+        """An exit with 0 is usually the end of the job. A doubt must not cost it its result."""
+        if self._left_behind and self._absence.is_overtaken(self._generation):
+            self._log(logging.WARNING, NO_CLEANUP)
+            return False
+        return True
+
     def _await_workers(self) -> None:
         pool, in_charge = self._pool, self._in_charge
         if self._generation is None:
@@ -502,6 +509,7 @@ class Supervisor:
         """Return False on timeout, and raise as soon as the workers cannot go on."""
         deadline = time.monotonic() + timeout_s
         while True:
+            self._pool.answer_exits(self._may_save_at_exit)
             self._check()
             self.network.serve()
             if condition() and not self._join.needs_restart:

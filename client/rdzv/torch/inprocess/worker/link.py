@@ -136,7 +136,7 @@ class Link:
         """The script has sent itself SIGTERM, and believes that it is dead."""
         self.signals = ReceivedSignals()
         self._stands_by = self._handles = self._called_leave = self._in_touch = False
-        self._lacks_a_rank = False
+        self._lacks_a_rank = self._may_clean_up = False
         self._shutdown_s = SHUTDOWN_S
         """torchrun's timeout. The agent names the real one when it releases this worker."""
         self._handled_at = -math.inf
@@ -248,7 +248,7 @@ class Link:
         self._idle(lambda: self._finished or self.stay.over or self.signals.ask_to_stop)
         return self._finished
 
-    def close(self, *, failed: bool = False) -> None:
+    def close(self, how: Did = Did.DETACH) -> None:
         """End the thread. The socket stays open, so that the agent sees when the process exits."""
         if self.closed:
             return
@@ -259,9 +259,10 @@ class Link:
         self._thread.join(2 * UNWIND_S)
         # A scheduler and torchrun each send SIGTERM. The second must not cut the cleanup short.
         # Nor must the one that torchrun sends when the first of several failed workers has exited.
-        self._stop_listening(keep_handler=self.terminated or failed)
+        self._stop_listening(keep_handler=self.terminated or how is Did.FAIL)
         try:
-            if failed and not (self._released or self.is_left_behind or self._thread.is_alive()):
+            has_verdict = self._may_clean_up or self._released or self.is_left_behind
+            if not (how is Did.DETACH or has_verdict or self._thread.is_alive()):
                 self.outdated = hears_that_it_is_outdated(self._channel)
         finally:
             self._channel.sock.detach()
@@ -497,7 +498,7 @@ class Link:
             case Do.FINISH:
                 self._finished = True
                 stay.held, stay.last = False, None
-            case Do.NUMBER | Do.STOP | Do.REFUSE | Do.RELEASE:
+            case Do.NUMBER | Do.CLEAN_UP | Do.STOP | Do.REFUSE | Do.RELEASE:
                 self._follow_for_good(order)
             case Do.UNKNOWN:
                 pass
@@ -506,6 +507,8 @@ class Link:
         """These orders are about the process, and hold in all its worlds."""
         if order.what is Do.NUMBER:
             self.local_rank = order.local_rank
+        elif order.what is Do.CLEAN_UP:
+            self._may_clean_up = True
         elif order.what is Do.STOP:
             self.signals.note_stop()
         elif order.what is Do.RELEASE:

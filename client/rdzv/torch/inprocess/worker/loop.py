@@ -379,6 +379,8 @@ class _Trainer(Ordinary):
             self._end(Did.FAIL, describe(error))
         if error is not None and link.closed:
             self._exit_if_stateless(error)
+        if link.closed and link.is_left_behind:  # A signal has made it end the block.
+            exit_stateless(SystemExit(0))
         return not link.closed
 
     def _exit_if_killed(self, error: BaseException | None) -> None:
@@ -580,7 +582,7 @@ class _Trainer(Ordinary):
         self._link.tell(how, text)
         if how is Did.FAIL:
             self._link.await_second_signal()
-        self._link.close(failed=how is Did.FAIL)
+        self._link.close(how)
         self._groups.join()
         self._groups.prepare_cleanup()
         self._gate.remove()

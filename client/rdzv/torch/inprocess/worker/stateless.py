@@ -19,17 +19,17 @@ from rdzv.torch.inprocess.channel import Channel, Do, Order
 from rdzv.torch.inprocess.worker.abrupt_exit import exit_without_cleanup
 
 VERDICT_S = 5.0
-"""An agent answers a failure at once, or after a second if it asks the server or awaits a signal.
+"""An agent answers at once, or within a few seconds if it asks the server or awaits a signal.
 One that is frozen must leave the save most of its time.
 """
 
 
 def hears_that_it_is_outdated(channel: Channel[Order]) -> bool:
-    """Read the orders after a failure. Only the agent knows whether the job has gone on."""
+    """Read the orders after the loop. Only the agent knows whether the job has gone on."""
     poller, deadline = select.poll(), time.monotonic() + VERDICT_S
     poller.register(channel.sock, select.POLLIN)
     while poller.poll(1000 * max(0.0, deadline - time.monotonic())):
-        if (order := channel.receive()) is None or order.what is Do.RELEASE:
+        if (order := channel.receive()) is None or order.what in (Do.CLEAN_UP, Do.RELEASE):
             break
         if order.what is Do.STAND_BY or order.outdated:
             return True

@@ -42,6 +42,11 @@ class Host:
     def say(self, what: Did, text: str = "", steps: int | None = None, **more: Any) -> None:
         self._channel.send(Update(what, self.world, text, steps, **more))
 
+    def ends_block(self, how: Did, text: str = "") -> None:
+        self.say(how, text)
+        if how is Did.EXIT:
+            self.gets(Do.CLEAN_UP)
+
     def gets(self, what: Do) -> Order:
         order = self._channel.receive()
         assert order is not None

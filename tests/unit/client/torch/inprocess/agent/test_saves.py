@@ -42,7 +42,7 @@ def test_a_node_saves_although_it_has_left_between_two_worlds(cluster: Cluster) 
 
 def test_a_node_saves_after_its_handler_has_exited_with_0(cluster: Cluster) -> None:
     host, other = pair(cluster)
-    host.say(Did.EXIT)
+    host.ends_block(Did.EXIT)
     host.gets(Do.FINISH)
     other.node.leave("failed", "")
     is_replaced_only_after_its_save(cluster, host, leaves=True)

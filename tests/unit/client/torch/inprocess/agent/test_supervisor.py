@@ -501,7 +501,7 @@ def test_workers_that_left_the_loop_alone_get_no_free_restart_for_the_failure_th
     stuck, done = pair(cluster)
     killed: list[bool] = []
     monkeypatch.setattr(done.supervisor._pool, "kill", lambda: killed.append(True))
-    done.say(how)
+    done.ends_block(how)
     done.gets(Do.FINISH)
     done.gets(Do.RELEASE)
     monkeypatch.setattr(complete_s, 10 * TIMEOUT_S)
@@ -523,7 +523,7 @@ def test_a_doubtful_exit_with_0_is_a_finish_only_if_the_others_complete_the_loop
     monkeypatch.setattr("rdzv.torch.inprocess.agent.completion.DOUBT_S", TIMEOUT_S)
     stays, stops = pair(cluster)
     stops.say(Did.PROGRESS, steps=None if doubt == "first steps" else PROGRESS_STEPS)
-    stops.say(Did.EXIT, "it got a signal" if doubt == "signal" else "")
+    stops.ends_block(Did.EXIT, "it got a signal" if doubt == "signal" else "")
     stops.gets(Do.FINISH)
     stays.say(other)
     if other is Did.BREAK:
@@ -537,7 +537,7 @@ def test_a_doubtful_exit_with_0_is_a_finish_if_another_node_has_finished(cluster
     generation = done.node.client.generation
     assert generation is not None
     done.node.client._calls.ask(msg.Finished(fence=generation.fence), msg.Done, TIMEOUT_S)
-    saves.say(Did.EXIT, "it got a signal")
+    saves.ends_block(Did.EXIT, "it got a signal")
     saves.gets(Do.FINISH)
     assert not saves.supervisor.stopped_alone()
 

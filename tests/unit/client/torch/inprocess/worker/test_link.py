@@ -72,11 +72,14 @@ def test_a_signal_from_before_the_agents_word_does_not_count_as_passed_on(
         (Order(Do.STAND_BY, 0), True),
         (Order(Do.ENTER, 1, outdated=True), True),
         (Order(Do.ENTER, 1), False),
+        (Order(Do.CLEAN_UP, 0), False),
         (None, False),
     ],
 )
-def test_a_worker_that_fails_hears_whether_the_job_has_gone_on(
+@pytest.mark.parametrize("how", [Did.FAIL, Did.EXIT])
+def test_a_worker_that_fails_or_exits_hears_whether_the_job_has_gone_on(
     ends: tuple[Link, Channel[Update]],
+    how: Did,
     monkeypatch: pytest.MonkeyPatch,
     verdict: Order | None,
     is_left_behind: bool,
@@ -88,7 +91,7 @@ def test_a_worker_that_fails_hears_whether_the_job_has_gone_on(
     else:
         for order in (Order(Do.SHUT, 0), verdict, Order(Do.RELEASE, 0)):
             agent.send(order)
-    link.close(failed=True)
+    link.close(how)
     assert link.is_left_behind is is_left_behind
 
 
