@@ -45,6 +45,8 @@ class Absence:
         """When this process last ran again after a suspension that outlasted its lease."""
         self._woke_in_doubt_at = -math.inf
         """The same for one that its lease has covered, but its world perhaps not."""
+        self._pulse: Latch[msg.AnyReply] = Latch()
+        """The server's answer after the last suspension. It may wake later than this node."""
         self._session, self._welcome = self._current_session(), engine.welcome
         self._outage_seen_at = -math.inf
         self._late_at = math.inf
@@ -71,6 +73,8 @@ class Absence:
             self._woke_at = time.monotonic()
         elif self._may_have_missed_the_end():
             self._woke_in_doubt_at = time.monotonic()
+        elif self._is_confirmed and self.in_touch:
+            self._woke_at = self._woke_in_doubt_at = -math.inf
         self._napping_since = math.inf
 
     def end(self) -> None:
@@ -173,9 +177,9 @@ class Absence:
         """True only if the server shows a later generation. Silence may mean that it is down."""
         ask = msg.Members(run=self._engine.run, offset=MEMBERS_PER_RUN_MAX)  # It needs no rows.
         deadline = time.monotonic() + CONFIRM_S
-        reply = self._ask(ask, CONFIRM_S)
+        reply = self._ask(ask, CONFIRM_S).value
         if isinstance(reply, msg.Error):  # It went out in a session that had expired.
-            reply = self._ask(ask, deadline - time.monotonic())
+            reply = self._ask(ask, deadline - time.monotonic()).value
         newest = reply.fence if isinstance(reply, msg.MemberPage) else None
         return own is not None and newest is not None and newest > own.fence
 
@@ -188,14 +192,18 @@ class Absence:
         return is_long and not self._world_lives()
 
     def _world_lives(self) -> bool:
-        reply = self._ask(msg.Heartbeat(), ASK_S)  # It follows all that was pushed.
-        return isinstance(reply, msg.Alive) and self._engine.view.ended is None
+        self._pulse = self._ask(msg.Heartbeat(), ASK_S)  # Its answer follows all that was pushed.
+        return self._is_confirmed
 
-    def _ask(self, request: msg.AnyRequest, timeout_s: float) -> msg.AnyReply | None:
+    @property
+    def _is_confirmed(self) -> bool:
+        return isinstance(self._pulse.value, msg.Alive) and self._engine.view.ended is None
+
+    def _ask(self, request: msg.AnyRequest, timeout_s: float) -> Latch[msg.AnyReply]:
         answer: Latch[msg.AnyReply] = Latch()
         self._engine.submit(request, answer.set)
         answer.wait(max(0.0, timeout_s))
-        return answer.value
+        return answer
 
     def _has_overslept(self) -> bool:
         """After a suspension, a signal handler may run before the napping thread has noticed it.

@@ -377,10 +377,8 @@ class _Trainer(Ordinary):
             log.warning("rdzv: ignored, as an aborted collective may cause it: %s", describe(error))
         else:
             self._end(Did.FAIL, describe(error))
-        if error is not None and link.closed:
-            self._exit_if_stateless(error)
-        if link.closed and link.is_left_behind:  # A signal has made it end the block.
-            exit_stateless(SystemExit(0))
+        if link.closed and (error is not None or link.is_left_behind):
+            self._exit_if_stateless(SystemExit(0) if error is None else error)
         return not link.closed
 
     def _exit_if_killed(self, error: BaseException | None) -> None:

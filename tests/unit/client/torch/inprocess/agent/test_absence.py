@@ -220,6 +220,27 @@ def test_s39_a_suspension_beyond_the_lease_keeps_the_save_if_the_server_has_kept
     assert absence.is_left_behind(LAST, None, 0.0) is is_behind
 
 
+@pytest.mark.parametrize("lease_s", [10.0, 600.0])
+@pytest.mark.parametrize("ended", [None, "lost"])
+def test_s39_a_server_that_wakes_after_the_job_still_confirms_its_world(
+    clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, lease_s: float, ended: str | None
+) -> None:
+    monkeypatch.setattr("rdzv.torch.inprocess.agent.absence.ASK_S", 0)
+    asked: list[Any] = []
+    engine: Any = SimpleNamespace(
+        lease_s=lease_s, away_s=0.0, connected=True, welcome=SimpleNamespace(epoch=1, session=7),
+        submit=lambda _, callback: asked.append(callback), view=SimpleNamespace(ended=ended),
+    )  # fmt: skip
+    absence = Absence(engine)
+    with absence.napping():
+        clock.now += 60
+    assert absence.is_left_behind(LAST, None, 0.0)
+    with absence.napping():
+        for answer in asked:
+            answer(Alive())
+    assert absence.is_left_behind(LAST, None, 0.0) is (ended is not None)
+
+
 def test_each_outage_is_seen_once_even_if_the_connection_between_two_was_missed(
     clock: SimpleNamespace,
 ) -> None:
