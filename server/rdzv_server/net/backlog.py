@@ -14,7 +14,7 @@ from rdzv_server.core.events import Broadcast, Effect, Persist, Release, Send
 from rdzv_server.core.requests import HANDLERS, QUERIES
 from rdzv_server.core.state.quotas import text_bytes
 from rdzv_server.core.state.sessions import Role
-from rdzv_server.net.pacing import SOCKETS_PER_TURN, Action, Debts, Pace, Share
+from rdzv_server.net.pacing import GAP_S, SOCKETS_PER_TURN, Action, Debts, Pace, Share
 
 UNSENT_BYTES_MAX = 128 << 20
 """A run's unsent answers may fill a 10 Gbit/s link for 100 ms. Two dozen clients that stop reading
@@ -145,6 +145,10 @@ class Room:
         """Call `step` once, when there is room."""
         self._waiting[step] = None
         self._changed()
+
+    def pause(self, for_s: float) -> None:
+        self.add(self._bytes_max + 1)
+        self._pace.later(for_s, partial(self.add, -self._bytes_max - 1))
 
     def cancel(self, step: Action) -> None:
         self._waiting.pop(step, None)
@@ -315,7 +319,10 @@ class Backlog:
         self._bulk_steps.pop(step, None)
 
     def _next_bulk(self) -> None:
-        if self._pace.rests(self._share):  # The shared room does not know whose time it uses.
+        """The shared room is a line of its own. A run that had to get through that of the heavy
+        runs at the same moment might never write.
+        """
+        if self._pace.is_in_debt(self._share):  # The room does not know whose time it uses.
             self._pace.defer(self._share, partial(self.bulk.wait, self._next_bulk))
         elif self._bulk_steps:
             step = next(iter(self._bulk_steps))
@@ -323,6 +330,8 @@ class Backlog:
             if self._bulk_steps:
                 self.bulk.wait(self._next_bulk)
             self._pace.spend(self._share, step)
+            if self._pace.is_in_gap:
+                self.bulk.pause(GAP_S)
 
 
 class Backlogs:

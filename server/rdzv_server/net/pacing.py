@@ -282,9 +282,16 @@ class Pace:
         return share.left_s
 
     def rests(self, share: Share) -> bool:
-        """True if a gap or its debt holds the run back. While work is urgent, no debt is free."""
-        if self._gives_way(share):
-            return True
+        """True if a gap or its debt holds the run back."""
+        return self._gives_way(share) or self.is_in_debt(share)
+
+    @property
+    def is_in_gap(self) -> bool:
+        """True if one of several heavy runs has just made a long request."""
+        return self._gap_until is not None and self._floor is None
+
+    def is_in_debt(self, share: Share) -> bool:
+        """While work is urgent, no debt is free."""
         is_urgent = 0 <= self._time_set_at - self.urgent_since < URGENT_S
         until = share.rests_until + DEBT_S_FREE / DEBT_PAID if is_urgent else share.rests_until
         return until > self._time_set_at and until > self.now()

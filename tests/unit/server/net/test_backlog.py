@@ -148,6 +148,44 @@ def test_l10_a_resting_run_gets_no_turn_for_its_bulk_writes(loop: Loop) -> None:
     assert served == ["modest", "slow"]
 
 
+@pytest.mark.parametrize("cost_s", [0.001, 0.05])
+def test_l10_a_heavy_run_gets_its_bulk_write_however_busy_other_heavy_runs_are(
+    loop: Loop, cost_s: float
+) -> None:
+    pace, served = loop.pace, list[float]()
+    honest, *hogs = shares = [pace.share(str(n)) for n in range(7)]
+    for share in shares:
+        share.heavy_until = math.inf
+
+    def work(share: Share) -> None:
+        loop.time += cost_s
+        pace.spend_later(share, partial(work, share))
+
+    for share in hogs:
+        pace.spend_later(share, partial(work, share))
+    loop.turn(20)
+    run = some(backlog.Backlogs(pace).of("honest", honest))
+    run.wait_for_bulk(lambda: served.append(loop.time))
+    loop.turn(5)
+    assert served
+
+
+def test_l10_the_bulk_writes_of_heavy_runs_leave_gaps_for_the_others(loop: Loop) -> None:
+    pace, starts = loop.pace, list[float]()
+    backlogs, cost_s = backlog.Backlogs(pace), 0.05
+
+    def write() -> None:
+        starts.append(loop.time)
+        loop.time += cost_s
+
+    for name, share in [(name, pace.share(name)) for name in "abcde"]:
+        some(backlogs.of(name, share)).wait_for_bulk(write)
+    loop.turn(500, after_s=0.001)
+    pauses = [after - before - cost_s for before, after in itertools.pairwise(starts[1:])]
+    assert len(pauses) == 3
+    assert min(pauses) >= pacing.GAP_S
+
+
 @pytest.mark.parametrize("bulk", [False, True])
 def test_l10_a_request_that_waited_for_room_is_charged_to_its_run(loop: Loop, bulk: bool) -> None:
     greedy, other, of_all = loop.pace.share("a"), loop.pace.share("b"), Share()
