@@ -38,7 +38,7 @@ class BaseClient:
             endpoint.find(server),
             ClientAccess(self.credentials, Grant(Scope.JOIN, run)),
             connect_timeout_s=self.options.connect_timeout_s,
-            reconnect_timeout_s=self.options.reconnect_timeout_s,
+            reconnect_timeout_s=self.options.reconnect_s,
             on_view=self._router.apply,
         )
 
@@ -93,7 +93,7 @@ class BaseClient:
     @property
     def _finish_timeout_s(self) -> float:
         """Spares wait this long for a server that is down, and rerun a job that did not report."""
-        return max(OPERATION_S, self.options.reconnect_timeout_s)
+        return max(OPERATION_S, self.options.reconnect_s)
 
     @contextlib.contextmanager
     def _leaving(self, error: BaseException | None) -> Iterator[Departure | None]:

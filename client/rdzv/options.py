@@ -25,6 +25,9 @@ CLIENT = f"rdzv {__version__}"
 NODE_ID_VARIABLE = "RDZV_NODE_ID"
 """The node id of a torchrun agent. No other client takes it as its own."""
 
+RECONNECT_S = 300.0
+"""A job outlasts a reboot of its server, and torch's own stores wait as long."""
+
 _PRINTABLE = re.compile(PRINTABLE)
 
 
@@ -97,8 +100,8 @@ class NodeOptions:
     """How long a node of this run may take to reconnect. By default the server decides."""
     connect_timeout_s: float = 300.0
     """How long to keep trying before the first contact with the server."""
-    reconnect_timeout_s: float = 300.0
-    """How long to keep trying after contact is lost."""
+    reconnect_timeout_s: float | None = None
+    """How long to keep trying after contact is lost: by default 300 s, or the lease if longer."""
     launch: Launch | None = None
     """Identifies the launch that started this node. The torch plug-in sets it."""
     allocation: Allocation | None = None
@@ -125,6 +128,13 @@ class NodeOptions:
     @property
     def most_nodes(self) -> int:
         return self.min_nodes if self.max_nodes is None else self.max_nodes
+
+    @property
+    def reconnect_s(self) -> float:
+        """A leader that nobody reaches steps down only after half a lease, so that must fit."""
+        if self.reconnect_timeout_s is not None:
+            return self.reconnect_timeout_s
+        return max(RECONNECT_S, min(self.lease_s, limits.LEASE_S_MAX))
 
     def hello(self) -> HelloNode:
         # Every job in a pod inherits the variable, so it shows no intent to replace a node.
@@ -197,7 +207,7 @@ class NodeOptions:
             checked(name, "a name in expected_nodes")
         timeouts = "join_timeout_s last_call_timeout_s connect_timeout_s reconnect_timeout_s"
         for name in timeouts.split():
-            if not 0 <= getattr(self, name) <= limits.DURATION_MS_MAX / 1000:
+            if not 0 <= (getattr(self, name) or 0) <= limits.DURATION_MS_MAX / 1000:
                 raise ValueError(f"{name} must be from 0 to ten years, not {getattr(self, name)!r}")
         if not 0 < self.lease_s <= limits.DURATION_MS_MAX / 1000:
             raise ValueError(f"lease_s must be above 0 and at most ten years, not {self.lease_s!r}")

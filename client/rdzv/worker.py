@@ -34,7 +34,7 @@ class WorkerEnvironment:
     world_size: int
     lease_ms: int
     token: bytes
-    reconnect_timeout_s: float = options.NodeOptions.reconnect_timeout_s
+    reconnect_timeout_s: float = options.RECONNECT_S
     """The agent's. A worker must outlast every outage that its job does, also as it connects."""
 
     @classmethod

@@ -23,7 +23,7 @@ KEYS: dict[str, str] = {
     "keep_alive_max_attempt": "missed heartbeats after which a node counts as lost (3)",
     "read_timeout": "seconds an agent waits for another one's value in the rank exchange (60)",
     "connect_timeout": "seconds to keep trying the first connection (300)",
-    "reconnect_timeout": "seconds to keep trying after the connection is lost (300)",
+    "reconnect_timeout": "seconds to keep trying after contact is lost (300, or a longer lease)",
     "reconnect_grace": "seconds until a disconnected node is lost (the server's; 0.4 if elastic)",
     "elastic": "auto (default) detects elastic(); yes declares it; no always restarts the workers",
     "pause_timeout": "seconds an elastic worker may take to react before it is restarted (30)",
@@ -126,7 +126,7 @@ def _options(values: Mapping[str, str]) -> dict[str, Any]:
         "join_timeout_s": _number(values, "join_timeout", 600.0),
         "last_call_timeout_s": _number(values, "last_call_timeout", 30.0),
         "connect_timeout_s": _number(values, "connect_timeout", 300.0),
-        "reconnect_timeout_s": _number(values, "reconnect_timeout", 300.0),
+        "reconnect_timeout_s": None,
         "node_id": values.get("node_id", ""),
         "node_unit": _integer(values, "node_unit", 1),
         "below_min": _choice(values, "below_min", ("stop", "wait")),
@@ -137,8 +137,9 @@ def _options(values: Mapping[str, str]) -> dict[str, Any]:
     }
     if "rank" in values:
         options["rank"] = _integer(values, "rank", 0)
-    if "reconnect_grace" in values:
-        options["reconnect_grace_s"] = _number(values, "reconnect_grace", 0.0)
+    for key in ("reconnect_grace", "reconnect_timeout"):
+        if key in values:
+            options[f"{key}_s"] = _number(values, key, 0.0)
     return options
 
 

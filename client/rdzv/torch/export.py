@@ -57,7 +57,7 @@ class WorkerExport:
                 worker.NODE_ID: client.options.node_id,
                 worker.FENCE: "",  # not in a generation yet
                 worker.LEASE: "",
-                worker.RECONNECT: str(client.options.reconnect_timeout_s),
+                worker.RECONNECT: str(client.options.reconnect_s),
                 channel.VARIABLE: "",
             }
         )

@@ -231,3 +231,13 @@ def test_control_characters_are_refused_and_shown_harmlessly(text: str) -> None:
 def test_a_name_that_is_not_utf8_is_refused() -> None:
     with pytest.raises(ValueError, match="run contains bytes that are not UTF-8"):
         checked("caf\udce9", "run")
+
+
+@pytest.mark.parametrize(
+    ("lease_s", "given_s", "tries_s"),
+    [(15, None, 300), (900, None, 900), (86_400, None, 3600), (900, 20, 20), (900, 0, 0)],
+)
+def test_by_default_a_node_tries_to_reconnect_for_at_least_its_lease(
+    lease_s: float, given_s: float | None, tries_s: float
+) -> None:
+    assert NodeOptions("job", lease_s=lease_s, reconnect_timeout_s=given_s).reconnect_s == tries_s

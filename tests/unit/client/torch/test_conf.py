@@ -93,7 +93,7 @@ def test_the_defaults_are_torchs_own() -> None:
         "join_timeout_s": 600.0,
         "last_call_timeout_s": 30.0,
         "connect_timeout_s": 300.0,
-        "reconnect_timeout_s": 300.0,
+        "reconnect_timeout_s": None,
         "node_id": "",
         "node_unit": 1,
         "below_min": "stop",
