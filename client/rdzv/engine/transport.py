@@ -2,9 +2,11 @@
 
 import contextlib
 import errno
+import os
 import selectors
 import socket
 import ssl
+import struct
 import time
 
 from rdzv.endpoint import Endpoint
@@ -59,6 +61,7 @@ def connect(
             # Split the time, since an address may drop packets (IPv6 behind a firewall).
             sock.settimeout(left_s / (len(found) - tried))
             sock.connect(address)
+            _refuse_self(sock)
             # Leave TCP_RTO_MAX_MS alone: if our own link is down, Linux gives up after 15 tries.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             hurry = servers is None or servers.reached(_host(address[0]))
@@ -78,6 +81,15 @@ def connect(
             raise
         return sock
     raise failure or TimeoutError(errno.ETIMEDOUT, "no answer")
+
+
+def _refuse_self(sock: socket.socket) -> None:
+    """While a local server is down, the kernel may pick its port as ours, and connect the socket to
+    itself. A reset frees that port at once. TIME_WAIT would keep the server out for a minute.
+    """
+    if sock.getsockname() == sock.getpeername():
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
 
 
 def _encrypted(sock: socket.socket, host: str, tls: ClientTls, timeout_s: float) -> socket.socket:

@@ -37,6 +37,21 @@ def test_the_error_of_the_last_address_is_raised() -> None:
         transport.connect(Endpoint("127.0.0.1", free_port()), PATIENCE_S)
 
 
+def test_a_socket_that_reaches_itself_leaves_the_port_to_the_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class Unlucky(socket.socket):
+        def connect(self, address: Any) -> None:
+            self.bind(address)
+            super().connect(address)
+
+    port = free_port()
+    monkeypatch.setattr(socket, "socket", Unlucky)
+    with pytest.raises(ConnectionRefusedError):
+        transport.connect(Endpoint("127.0.0.1", port), PATIENCE_S).close()
+    socket.create_server(("127.0.0.1", port)).close()
+
+
 def test_a_name_without_addresses_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", lambda host, port, **more: [])
     with pytest.raises(TimeoutError, match="no answer"):
