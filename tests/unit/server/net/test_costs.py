@@ -2,6 +2,7 @@
 
 import itertools
 import math
+import time
 from unittest.mock import Mock
 
 import pytest
@@ -9,6 +10,8 @@ import pytest
 from rdzv_proto import codec
 from rdzv_proto import messages as msg
 from rdzv_proto.framing import PREAMBLE
+from rdzv_server.core.state.clock import STALE_MIN
+from rdzv_server.core.state.tables import DeadlineKey
 from rdzv_server.net import backlog
 from rdzv_server.net.pacing import DEBT_PAID, DEBT_S_FREE, PER_TURN_S, Debts, rest_after_tick_s
 from rdzv_server.storage.base import Stored
@@ -86,6 +89,24 @@ async def test_costly_deadlines_delay_only_those_of_their_own_run(
         tables.deadlines.set(("forget", run, 0), tables.t)
     await until(lambda: ("forget", "other", 0) not in tables.deadlines._due)
     assert ("forget", "r", 0) in tables.deadlines._due
+
+
+async def test_no_run_pays_for_clearing_the_deadlines_that_another_has_cancelled(
+    serve: Serve,
+) -> None:
+    rig = await serve()
+    await rig.node("a", 60, "other")
+    core, deadlines = rig.server.core, rig.server.tables.deadlines
+    deadlines.set(("forget", "r", -1), 1e8)
+    keys: list[DeadlineKey] = [("forget", "r", n) for n in range(3 * STALE_MIN)]
+    for key in keys:
+        deadlines.set(key, 1e9)
+    for key in keys:
+        deadlines.cancel(key)
+    deadlines.set(("forget", "other", 0), 1e9)
+    core.tick(time.monotonic(), "other")
+    assert len(deadlines._queued) > len(keys)
+    await until(lambda: len(deadlines._queued) < STALE_MIN)
 
 
 async def test_a_run_that_only_has_sessions_pays_for_its_deadlines(
