@@ -23,6 +23,7 @@ from rdzv_server.core.durable.saving import by_run
 from rdzv_server.core.rules import silence
 from rdzv_server.core.rules.tcpstore import shut_out
 from rdzv_server.core.settings import Identity, Settings
+from rdzv_server.core.state import payers
 from rdzv_server.core.state.records import key_bytes
 from rdzv_server.core.state.tcpstore import SHARED
 from rdzv_server.health import CommitStats, Health, Starvation
@@ -42,7 +43,7 @@ from rdzv_server.net.backlog import (
 )
 from rdzv_server.net.connection import Connection
 from rdzv_server.net.memory import Memory
-from rdzv_server.net.pacing import NO_RUN, SERVING_S, Debts, Pace, rest_after_tick_s
+from rdzv_server.net.pacing import NAP_S, NO_RUN, SERVING_S, Debts, Pace, rest_after_tick_s
 from rdzv_server.net.stream import Stream
 from rdzv_server.net.tcpstore import NoPortError, StoreConnection, StoreListeners, StorePorts
 from rdzv_server.net.timer import Timer
@@ -63,6 +64,9 @@ HELLOS_BEHIND_S = 0.05
 """If hellos or TLS handshakes queue for longer, the server counts as behind. A returning node
 queues up to four times, and the shortest default grace is 0.4 s.
 """
+
+RETURNING_S = 5.0
+"""A run's deadlines wait this long for its queued hellos, which may wait out a rest or a line."""
 
 
 class Loaded(NamedTuple):
@@ -436,6 +440,8 @@ class Server:
 
     def _serve_deadlines(self, now: float, run: str | None) -> None:
         """Do one run's part of a tick. If it costs too much, its next deadlines wait."""
+        if run and 0 < self.pace.behind_s(payers.beside(run, "presence")) < RETURNING_S:
+            self.core.postpone(run, NAP_S)
         began = self.pace.cpu()
         if effects := self.core.tick(now, run):
             self._store(effects)

@@ -47,6 +47,24 @@ async def test_a_new_session_waits_for_its_own_run_only(serve: Serve, behind: by
     await slow.beat()
 
 
+async def test_only_the_deadlines_of_its_own_run_wait_for_a_queued_hello_and_not_forever(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv_server.net.server.RETURNING_S", math.inf)
+    rig = await serve()
+    tables, share = rig.server.tables, rig.server.pace.presence("r")
+    share.rests_until = math.inf
+    await rig.connect(PREAMBLE + codec.encode(1, hello_of("a")))
+    await until(lambda: bool(share.waiting))
+    for run in ("r", "other"):
+        tables.deadlines.set(("forget", run, 0), tables.t)
+    await until(lambda: ("forget", "other", 0) not in tables.deadlines._due)
+    assert ("forget", "r", 0) in tables.deadlines._due
+    monkeypatch.setattr("rdzv_server.net.server.RETURNING_S", 0)
+    await until(lambda: ("forget", "r", 0) not in tables.deadlines._due)
+    share.rests_until = -math.inf
+
+
 async def test_a_hello_does_not_wait_behind_the_requests_of_its_run(serve: Serve) -> None:
     rig = await serve()
     share = rig.server.pace.share("r")
