@@ -26,6 +26,13 @@ from rdzv_proto.messages import (
 )
 from rdzv_server.net.admission import Stage
 
+NO_TOKENS = Error(
+    code=ErrorCode.UNAUTHENTICATED,
+    message="the client has a token, but this server runs without --token-file. Check the address. "
+    "If the server is the right one, start it with --token-file",
+    action=ERRORS[ErrorCode.UNAUTHENTICATED].action,
+)
+
 
 class TokenBook:
     """The tokens in the token file.

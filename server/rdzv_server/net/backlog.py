@@ -334,6 +334,23 @@ class Backlog:
                 self.bulk.pause(GAP_S)
 
 
+class Overtaking:
+    """Lets a few urgent requests of one connection pass each time that its run's room is full."""
+
+    __slots__ = ("_count", "_times_full")
+
+    def __init__(self) -> None:
+        self._times_full = self._count = 0
+
+    def allows(self, backlog: Backlog) -> bool:
+        room = backlog.unstored
+        if not room.full:
+            return True
+        self._count = self._count + 1 if self._times_full == room.times_full else 1
+        self._times_full = room.times_full
+        return self._count <= URGENT_MAX and not backlog.overdrawn
+
+
 class Backlogs:
     """The backlogs of all runs. Each lives as long as a connection refers to it."""
 

@@ -22,7 +22,7 @@ from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.net import read_only
 from rdzv_server.net.accept import Reporter
 from rdzv_server.net.admission import Admission, Stage
-from rdzv_server.net.auth import Challenge, Delays, Gate, Hello, holder
+from rdzv_server.net.auth import NO_TOKENS, Challenge, Delays, Gate, Hello, holder
 from rdzv_server.net.backlog import (
     COPIED_BYTES_MAX,
     MAY_BE_LARGE,
@@ -30,9 +30,9 @@ from rdzv_server.net.backlog import (
     ONE_VALUE,
     PACED,
     SMALL_BYTES_MAX,
-    URGENT_MAX,
     Backlog,
     Backlogs,
+    Overtaking,
     carried_bytes,
     has_shared_result,
     is_bulk,
@@ -126,8 +126,7 @@ class Connection(FrameStream):
         self._is_tool = False
         self._opening_frames = self._encrypted_bytes = 0
         self._opening_frames_max = OPENING_FRAMES_MAX if host.gate is None else UNPROVED_FRAMES_MAX
-        self._urgent = 0, 0
-        """The `Room.times_full` in which it last passed the queue, and how often it did."""
+        self._overtaking = Overtaking()
         self._challenge: Challenge | None = None
         self.resumes: msg.Resume | None = None
         """The session from an earlier welcome that its hello names."""
@@ -448,18 +447,10 @@ class Connection(FrameStream):
         if backlog.unsent.full and has_shared_result(message):
             return True
         if type(message) not in PACED:
-            return self._too_urgent(backlog, message)
+            return not (isinstance(message, msg.Heartbeat) or self._overtaking.allows(backlog))
         if self._is_tool:  # It must be able to ask why the storage has failed.
             return backlog.unsent.full or not self._host.core.tables.read_only
         return backlog.unstored.full or self._full
-
-    def _too_urgent(self, backlog: Backlog, message: msg.AnyRequest) -> bool:
-        room = backlog.unstored
-        if not room.full or isinstance(message, msg.Heartbeat):
-            return False
-        when, count = self._urgent
-        self._urgent = room.times_full, count + 1 if when == room.times_full else 1
-        return self._urgent[1] > URGENT_MAX or backlog.overdrawn
 
     def _before_welcome(self, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
         """Pass a hello on to the core once its sender has given any proof that is required."""
@@ -473,9 +464,8 @@ class Connection(FrameStream):
                 self._host.admission.advanced(self, gate.stage(message), holder(message.ticket))
                 self.send(self.codec.encode(request_id, self._challenge.message()))
                 return
-            self._host.admission.advanced(self, Stage.CREDIBLE)
-            if (names := tls.peer_names(ssl_object)) is not None:
-                self._host.handle(events.Authenticated(self.conn, EVERYTHING, names))
+            if not self._admit_unproved(request_id, message, tls.peer_names(ssl_object)):
+                return
         elif (
             isinstance(message, msg.Authenticate)
             and gate is not None
@@ -511,6 +501,16 @@ class Connection(FrameStream):
                 self._on_time_of(message.run, partial(self._pass_on, request_id, message))
                 return
         self._pass_on(request_id, message)
+
+    def _admit_unproved(self, request_id: int, hello: Hello, names: tuple[str, ...] | None) -> bool:
+        if hello.ticket is not None:  # Its client would hang up, but count as a node that is heard.
+            self._auth_failed(hello, "this server runs without --token-file")
+            self._deny(request_id, NO_TOKENS)
+            return False
+        self._host.admission.advanced(self, Stage.CREDIBLE)
+        if names is not None:
+            self._host.handle(events.Authenticated(self.conn, EVERYTHING, names))
+        return True
 
     def _on_time_of(self, run: str, step: Callable[[], None]) -> None:
         """Charge a hello to its run, so that a costly one delays no other."""
