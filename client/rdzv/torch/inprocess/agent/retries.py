@@ -41,6 +41,10 @@ class Retries:
     def begin_world(self) -> None:
         self.is_late, self._connect_by, self._has_begun = False, math.inf, True
 
+    def excuse(self) -> None:
+        """The server is away. It may host the workers' store, so their time begins anew."""
+        self.is_late, self._connect_by = False, math.inf
+
     def exceeded(self, now: float, timeout_s: float) -> Limit | None:
         """Return the time to connect if it is over. It counts from the first call in this world,
         and doubles with each failure, in case a large world is only slow.

@@ -512,6 +512,8 @@ class Supervisor:
             self._pool.answer_exits(self._may_save_at_exit)
             self._check()
             self.network.serve()
+            if self._node.server_store and self._node.engine.away_s:
+                self._retries.excuse()
             if condition() and not self._join.needs_restart:
                 return True
             now = time.monotonic()

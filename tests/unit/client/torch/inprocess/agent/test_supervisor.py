@@ -365,6 +365,26 @@ def test_the_time_to_connect_begins_when_all_have_entered_and_ends_before_the_st
     assert "did not connect to all ranks within 1 s" in b.gets(Do.SHUT).text
 
 
+def test_the_time_to_connect_does_not_run_while_the_server_with_the_store_is_away(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosts = a, b = pair(cluster)
+    a.say(Did.BREAK)
+    for host in hosts:
+        host.shuts()
+    for host in hosts:
+        host.gets(Do.ENTER)
+    monkeypatch.setattr(Node, "store_ended", False)
+    a.node.server_store = True
+    with monkeypatch.context() as outage:
+        outage.setattr(type(a.node.engine), "away_s", 1.0)
+        a.say(Did.ENTER)
+        a.sets_timeout(0.1)
+        b.say(Did.ENTER)
+        stays(lambda: not a.has_order, 2.5, "the store does not answer")
+    assert "did not connect to all ranks" in a.gets(Do.SHUT).text
+
+
 def test_a_drain_does_not_wait_for_the_step_of_a_worker_that_hangs(cluster: Cluster) -> None:
     a, b = pair(cluster, timeout_s=3.0)
     assert not cluster.servers[0].rdzv("drain", "b", "--run", "job", "--now", "--yes").returncode
