@@ -499,8 +499,9 @@ class RdzvHandler(RendezvousHandler):
             raise SystemExit(  # torch ignores any Exception in its exit barrier.
                 f"rdzv[{self._run}] the workers exited with 0, but did not complete the loop over "
                 "elastic() with the other nodes. Check the job's result. The script must reach "
-                "that loop even if nothing is left to train, and not leave it with return, break "
-                "or sys.exit(0). A shell around it must pass its exit code on"
+                "that loop even if nothing is left to train, and not leave it with return, break, "
+                "sys.exit(0) or an exception that it catches. A shell around it must pass its "
+                "exit code on"
             )
         if self._supervisor is not None and (cause := self._supervisor.stopped_alone()):
             why = f"{cause}, but the other nodes had not finished"
