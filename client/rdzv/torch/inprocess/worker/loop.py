@@ -73,7 +73,7 @@ from rdzv.torch.inprocess.worker.link import Link, main_frame
 from rdzv.torch.inprocess.worker.ordinary import Load, Ordinary
 from rdzv.torch.inprocess.worker.release import release_old_world
 from rdzv.torch.inprocess.worker.stateless import exit_stateless, without_cleanup
-from rdzv.torch.inprocess.worker.stay import Interrupted, Stay, WorldEnded
+from rdzv.torch.inprocess.worker.stay import Interrupted, Stay, WorldEnded, is_only_world_ended
 from rdzv.torch.inprocess.worker.tally import remember_groups, report_tally
 from rdzv.torch.inprocess.worker.transfers import Transfers
 from rdzv.torch.inprocess.worker.world import World
@@ -365,7 +365,7 @@ class _Trainer(Ordinary):
             self._end(Did.FAIL, describe(error))
         elif leftover := self._leftover(error):
             self._end(Did.FAIL, leftover)
-        elif isinstance(error, WorldEnded):
+        elif is_only_world_ended(error):
             pass
         elif is_collective_error(error):
             if not is_collective_error(error, wrapped=False):  # A `finally` block may have failed.

@@ -13,6 +13,13 @@ class WorldEnded(BaseException):
     """Leaves the body of a world that has ended. `except Exception` does not catch it."""
 
 
+def is_only_world_ended(error: BaseException) -> bool:
+    """An `asyncio.TaskGroup` wraps what its tasks raise."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_only_world_ended, error.exceptions))
+    return isinstance(error, WorldEnded)
+
+
 class Interrupted(SystemExit):
     """Ends a stopping worker that has reached no step, wherever it is."""
 
