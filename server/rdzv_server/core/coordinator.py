@@ -188,8 +188,6 @@ class Coordinator:
         tables = self.tables
         tables.cleaned_up = 0
         sessions.listen(tables)
-        if run is None:
-            tables.deadlines.compact()
         due = tables.deadlines.pop_due(tables.t, self.due_per_step, run)
         for count, key in enumerate(due, 1):
             _on_deadline(tables, *key)
@@ -201,7 +199,7 @@ class Coordinator:
     def first_due(self, now: float) -> str | None:
         """Return the run whose deadline is due next, or an empty text for one of no run."""
         self.begin(now)
-        self.tables.deadlines.compact()  # No run pays for this call.
+        self.tables.deadlines.tidy()  # No run pays for this call.
         return self.tables.deadlines.first_due(self.tables.t)
 
     def note_old_input(self, conn: int, age_s: float) -> None:

@@ -25,6 +25,11 @@ WALL_STEP_S = 1.0
 STALE_MIN = 1_024
 """The heaps may always hold this many stale entries, so that small ones are rarely rebuilt."""
 
+OWN_PART = 0.25
+"""An owner rebuilds all heaps only if it has this part of their entries. Otherwise a small run
+could be made to pay for a hostile one.
+"""
+
 STALE_PER_CALL = 256
 """One call clears this many stale entries, in about a millisecond. A run can leave a million."""
 
@@ -115,6 +120,15 @@ class Deadlines[K: Hashable]:
         queued = self._queued.get(key)
         if queued is None or at < queued[0]:
             self._push(key, at, self._owner(key))
+        if max(self._entries, len(self._fronts)) > 2 * len(self._due) + STALE_MIN:
+            lane = self._lanes.get(self._owner(key))
+            if lane is not None and len(lane.heap) >= OWN_PART * self._entries:
+                self._compact()
+
+    def tidy(self) -> None:
+        """Do the compaction that `set` leaves out, because its caller would pay for others."""
+        if max(self._entries, len(self._fronts)) > 2 * len(self._due) + STALE_MIN:
+            self._compact()
 
     def set_default(self, key: K, at: float) -> None:
         if key not in self._due:
@@ -166,20 +180,6 @@ class Deadlines[K: Hashable]:
             lane.not_before = max(until, lane.not_before[0]), self._serial
             self._line_up(lane)
 
-    def compact(self) -> None:
-        """Drop stale entries if they are the majority. They may take years to reach the head.
-
-        This works for all owners at once. So `set` must not do it, or its caller would pay.
-        """
-        if max(self._entries, len(self._fronts)) <= 2 * len(self._due) + STALE_MIN:
-            return
-        queued = self._queued = {key: self._queued[key] for key in self._due}
-        self._entries, self._fronts = len(queued), []
-        for lane in list(self._lanes.values()):
-            lane.heap = [entry for entry in lane.heap if queued.get(entry[2]) is entry]
-            heapq.heapify(lane.heap)
-            self._line_up(lane)
-
     def _push(self, key: K, at: float, owner: str) -> None:
         self._serial += 1
         self._entries += 1
@@ -206,6 +206,15 @@ class Deadlines[K: Hashable]:
             del self._lanes[lane.owner]
             if not self._lanes:
                 self._fronts.clear()
+
+    def _compact(self) -> None:
+        """Drop stale entries. Otherwise they leave only at the head, which may take years."""
+        queued = self._queued = {key: self._queued[key] for key in self._due}
+        self._entries, self._fronts = len(queued), []
+        for lane in list(self._lanes.values()):
+            lane.heap = [entry for entry in lane.heap if queued.get(entry[2]) is entry]
+            heapq.heapify(lane.heap)
+            self._line_up(lane)
 
     def _turn(self, now: float) -> str | None:
         return self._fronts[0][2] if self._fronts and self._fronts[0][0] <= now else None

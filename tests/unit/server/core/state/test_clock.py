@@ -118,7 +118,6 @@ def test_cancelled_deadlines_in_the_far_future_do_not_pile_up() -> None:
     for key in range(10_000):
         deadlines.set(key, 1e9)
         deadlines.cancel(key)
-        deadlines.compact()
     assert max(entries(deadlines), len(deadlines._queued)) < 2_000
     assert list(deadlines.pop_due(2e9, 10)) == [-2, -1]
 
@@ -130,7 +129,6 @@ def test_an_owner_whose_first_deadline_keeps_changing_leaves_nothing_behind() ->
     for now in range(5_000):
         deadlines.set(3, now)
         assert list(deadlines.pop_due(now, 10)) == [3]
-        deadlines.compact()
     assert entries(deadlines) < 2_000
     assert list(deadlines.pop_due(1e9, 10)) == [1, 0]
     assert (entries(deadlines), deadlines._lanes) == (0, {})
