@@ -27,6 +27,9 @@ HANDSHAKE_RECORD = 22
 CLIENT_HELLO_BYTES_MAX = 8 << 10
 """Two hellos with post-quantum keys take half of this. One of 64 KB can cost OpenSSL 80 ms."""
 
+PLAIN_MESSAGES_MAX = 8
+"""A client sends two hellos at most. A record of zeros would count as 2,000, and cost 4 ms."""
+
 KEPT_LISTS = (5, 47)
 """The extensions `status_request` and `certificate_authorities`. OpenSSL keeps their entries for as
 long as the connection lives, at up to fifty times their size.
@@ -139,6 +142,7 @@ class TlsConnection(ssl.SSLObject):
     authenticated = False
 
     _records_left: float = RECORDS_MAX
+    _messages_left = PLAIN_MESSAGES_MAX
     _hello_bytes = 0
     _hello = b""
     """The part of a hello that has arrived. It may span many records."""
@@ -205,6 +209,9 @@ class TlsConnection(ssl.SSLObject):
         self._hello += part
         while len(self._hello) >= (end := 4 + int.from_bytes(self._hello[1:4])):
             hello, self._hello = self._hello[:end], self._hello[end:]
+            self._messages_left -= 1
+            if self._messages_left < 0:
+                raise _refusal("TOO_MANY_MESSAGES", "too many messages in the TLS handshake")
             for kind, size in _extensions(hello):
                 if kind in KEPT_LISTS and size > KEPT_LIST_BYTES_MAX:
                     text = "the ClientHello lists too many CAs or OCSP responders"

@@ -488,6 +488,17 @@ def test_t15_a_hello_cannot_make_its_connection_keep_a_long_list(
         greet(900)
 
 
+@pytest.mark.parametrize("message", [bytes(4), b"\1\0\0\0"])
+def test_a_record_of_countless_empty_messages_is_refused_after_a_few(
+    files: Files, message: bytes
+) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
+    incoming = ssl.MemoryBIO()
+    incoming.write(in_records(message * 2_000, 8_000))
+    with pytest.raises(ssl.SSLError, match="too many messages"):
+        server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
+
+
 @pytest.mark.parametrize("start", [b"", b"\1\0\x1f\x3c" + bytes(38) + b"\x1f\x14"])
 def test_a_hello_of_countless_empty_parts_is_not_read_to_its_end(
     files: Files, start: bytes
