@@ -48,7 +48,7 @@ class Absence:
         self._pulse: Latch[msg.AnyReply] = Latch()
         """The server's answer after the last suspension. It may wake later than this node."""
         self._session, self._welcome = self._current_session(), engine.welcome
-        self._outage_seen_at = -math.inf
+        self._outage_seen_at = self._unanswered_at = -math.inf
         self._late_at = math.inf
         self._longest_away_s = 0.0
 
@@ -175,11 +175,15 @@ class Absence:
 
     def is_overtaken(self, own: Generation | None) -> bool:
         """True only if the server shows a later generation. Silence may mean that it is down."""
+        if time.monotonic() < self._unanswered_at + CONFIRM_S:  # A sibling has just waited in vain.
+            return False
         ask = msg.Members(run=self._engine.run, offset=MEMBERS_PER_RUN_MAX)  # It needs no rows.
         deadline = time.monotonic() + CONFIRM_S
         reply = self._ask(ask, CONFIRM_S).value
         if isinstance(reply, msg.Error):  # It went out in a session that had expired.
             reply = self._ask(ask, deadline - time.monotonic()).value
+        if reply is None:
+            self._unanswered_at = time.monotonic()
         newest = reply.fence if isinstance(reply, msg.MemberPage) else None
         return own is not None and newest is not None and newest > own.fence
 

@@ -270,7 +270,8 @@ class Supervisor:
         """Let the other nodes go on now. It can take torchrun 30 s to stop the workers."""
         if self._left_behind:
             self._pool.order(Do.STAND_BY)
-            if self._generation is not None and not self._signalled:  # A spare has nothing to save.
+            is_news = not (self._signalled or all(one.has_verdict for one in self._pool.workers))
+            if is_news and self._generation is not None:  # A spare has nothing to save.
                 self._log(logging.WARNING, NO_CLEANUP)
         elif not self._new:
             self._join.announce_save(self._save_s)
@@ -297,7 +298,8 @@ class Supervisor:
 
     def _may_save_at_exit(self) -> bool:
         """An exit with 0 is usually the end of the job. A doubt must not cost it its result."""
-        if self._left_behind and self._absence.is_overtaken(self._generation):
+        is_later = self._left_behind and self._absence.is_overtaken(self._generation)
+        if is_later and self._left_behind:  # Its own join may just have formed that generation.
             self._log(logging.WARNING, NO_CLEANUP)
             return False
         return True

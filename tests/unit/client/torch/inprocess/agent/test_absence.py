@@ -241,6 +241,19 @@ def test_s39_a_server_that_wakes_after_the_job_still_confirms_its_world(
     assert absence.is_left_behind(LAST, None, 0.0) is (ended is not None)
 
 
+def test_the_workers_of_a_node_wait_only_once_for_a_silent_server(
+    clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv.torch.inprocess.agent.absence.CONFIRM_S", 0.01)
+    asked: list[object] = []
+    engine: Any = SimpleNamespace(run="job", welcome=None, submit=lambda ask, _: asked.append(ask))
+    absence = Absence(engine)
+    for after_s, count in ((0, 1), (0, 1), (1, 2)):
+        clock.now += after_s
+        assert not absence.is_overtaken(LAST)
+        assert len(asked) == count
+
+
 def test_each_outage_is_seen_once_even_if_the_connection_between_two_was_missed(
     clock: SimpleNamespace,
 ) -> None:

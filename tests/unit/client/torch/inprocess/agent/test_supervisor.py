@@ -26,6 +26,7 @@ from rdzv_proto import messages as msg
 from rdzv_proto.limits import REJOIN_S
 from tests.kit.cluster import Cluster
 from tests.kit.wait import TIMEOUT_S, stays, until
+from tests.lab import some
 from tests.unit.client.torch.inprocess.agent.hosts import Host, pair
 
 pytestmark = pytest.mark.torch
@@ -550,6 +551,29 @@ def test_a_doubtful_exit_with_0_is_a_finish_only_if_the_others_complete_the_loop
         stays.shuts()
     cause = stops.supervisor.stopped_alone()
     assert doubt in cause if doubt and other is Did.BREAK else not cause
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_an_exit_with_0_keeps_its_save_if_the_later_generation_is_the_nodes_own(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, is_own: bool
+) -> None:
+    host, other = pair(cluster)
+    supervisor, own = host.supervisor, some(host.node.client.generation).fence
+    supervisor._absence._woke_at = math.inf
+
+    def is_overtaken(_: object) -> bool:
+        if is_own:
+            later = msg.Fence(own.epoch, own.generation + 1)
+            supervisor._join.reply = msg.Joined(
+                fence=later, previous=own, group_rank=0, world_size=2, elastic=True, digest=b"",
+                reason="",
+            )  # fmt: skip
+        return True
+
+    monkeypatch.setattr(supervisor._absence, "is_overtaken", is_overtaken)
+    host.say(Did.EXIT)
+    host.gets(Do.CLEAN_UP if is_own else Do.STAND_BY)
+    assert not other.has_order
 
 
 def test_a_doubtful_exit_with_0_is_a_finish_if_another_node_has_finished(cluster: Cluster) -> None:
