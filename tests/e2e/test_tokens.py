@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from rdzv.cli.admin import Admin
 from rdzv.credentials import Credentials
-from rdzv.errors import Unauthenticated
 from rdzv_proto import codec
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
 from rdzv_proto.framing import LENGTH_BYTES, PREAMBLE_BYTES
@@ -70,14 +69,6 @@ def test_b40b_a_missing_or_wrong_token_is_refused(cluster: Cluster, guarded: Gua
 
 
 @pytest.mark.slow
-def test_a_server_without_tokens_opens_no_session_for_a_client_with_one(cluster: Cluster) -> None:
-    server, token = cluster.server(), str(Keys(cluster.folder).master()[1])
-    with pytest.raises(Unauthenticated, match="runs without --token-file"):
-        cluster.client(server, "job", name="gpu-03", token_file=token).join()
-    shown = server.rdzv("status", "job").stderr
-    assert "refused gpu-03 (127.0.0.1): this server runs without --token-file" in shown
-
-
 def test_t3_a_run_token_opens_only_its_run(cluster: Cluster, guarded: Guarded) -> None:
     keys, server = guarded.keys, guarded.server
     mine, looking = (

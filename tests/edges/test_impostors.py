@@ -49,6 +49,24 @@ def test_a_client_trusts_the_real_servers_report_of_lost_state(cluster: Cluster)
 
 @pytest.mark.slow
 @pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
+def test_a_leader_without_tokens_gives_way_to_one_that_has_them(cluster: Cluster) -> None:
+    token, state = str(Keys(cluster.folder).master()[1]), ("--state", cluster.etcd().state())
+    good = cluster.server("--token-file", token, *state, port=free_port())
+    careless = cluster.server(*state, port=free_port())
+    both = f"{good.endpoint},{careless.endpoint}"
+    with Client(both, run="job", token_file=token, lease_s=3) as client:
+        generation = client.join()
+        good.stop()
+        careless.logged("all_nodes_silent")
+        with pytest.raises(RdzvError, match=f"did not ask for proof of the token in {token}"):
+            cluster.client(careless, "other", token_file=token).join()
+        cluster.server("--token-file", token, *state, port=good.port)
+        generation.kv.set("still", b"here")
+        assert not generation.ended
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
 def test_a_standby_server_proves_its_redirect_and_refuses_a_wrong_token(cluster: Cluster) -> None:
     keys = Keys(cluster.folder)
     token, wrong = (str(keys.master()[1]) for _ in range(2))

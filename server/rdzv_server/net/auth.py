@@ -26,12 +26,8 @@ from rdzv_proto.messages import (
 )
 from rdzv_server.net.admission import Stage
 
-NO_TOKENS = Error(
-    code=ErrorCode.UNAUTHENTICATED,
-    message="the client has a token, but this server runs without --token-file. Check the address. "
-    "If the server is the right one, start it with --token-file",
-    action=ERRORS[ErrorCode.UNAUTHENTICATED].action,
-)
+NO_PROOF = Welcome(server="", instance="", epoch=0)
+"""This opens no session. A client with a token rejects it, and can say which file it has used."""
 
 
 class TokenBook:

@@ -22,7 +22,7 @@ from rdzv_server.core.coordinator import Coordinator
 from rdzv_server.net import read_only
 from rdzv_server.net.accept import Reporter
 from rdzv_server.net.admission import Admission, Stage
-from rdzv_server.net.auth import NO_TOKENS, Challenge, Delays, Gate, Hello, holder
+from rdzv_server.net.auth import NO_PROOF, Challenge, Delays, Gate, Hello, holder
 from rdzv_server.net.backlog import (
     COPIED_BYTES_MAX,
     MAY_BE_LARGE,
@@ -457,15 +457,16 @@ class Connection(FrameStream):
         gate = self._host.gate
         ssl_object = self._transport and self._transport.get_extra_info("ssl_object")
         if isinstance(message, Hello):
-            if not self._agree(message, body):
+            if not self._agree(message, body) or self._cannot_prove(request_id, message):
                 return
             if gate is not None:
                 self._challenge = gate.challenge(message, body)
                 self._host.admission.advanced(self, gate.stage(message), holder(message.ticket))
                 self.send(self.codec.encode(request_id, self._challenge.message()))
                 return
-            if not self._admit_unproved(request_id, message, tls.peer_names(ssl_object)):
-                return
+            self._host.admission.advanced(self, Stage.CREDIBLE)
+            if (names := tls.peer_names(ssl_object)) is not None:
+                self._host.handle(events.Authenticated(self.conn, EVERYTHING, names))
         elif (
             isinstance(message, msg.Authenticate)
             and gate is not None
@@ -502,14 +503,13 @@ class Connection(FrameStream):
                 return
         self._pass_on(request_id, message)
 
-    def _admit_unproved(self, request_id: int, hello: Hello, names: tuple[str, ...] | None) -> bool:
-        if hello.ticket is not None:  # Its client would hang up, but count as a node that is heard.
-            self._auth_failed(hello, "this server runs without --token-file")
-            self._deny(request_id, NO_TOKENS)
+    def _cannot_prove(self, request_id: int, hello: Hello) -> bool:
+        """A client with a token will hang up. A leader that heard it would never step down."""
+        if self._host.gate or not (hello.ticket and self._host.core.tables.settings.leader):
             return False
-        self._host.admission.advanced(self, Stage.CREDIBLE)
-        if names is not None:
-            self._host.handle(events.Authenticated(self.conn, EVERYTHING, names))
+        self._auth_failed(hello, "this server runs without --token-file")
+        self.send(self.codec.encode(request_id, NO_PROOF))
+        self.finish()
         return True
 
     def _on_time_of(self, run: str, step: Callable[[], None]) -> None:
