@@ -57,16 +57,26 @@ def test_only_the_fork_server_ignores_sigterm(
 
 
 HASTY = """
-import multiprocessing, os, signal
+import multiprocessing, os, pathlib, signal, time
+
+STARTED = pathlib.Path(__file__).with_name("started")
+
+def terminate():
+    deadline = time.monotonic() + 60
+    while not STARTED.exists() and time.monotonic() < deadline:  # `start` still writes to it.
+        time.sleep(0.01)
+    STARTED.unlink(missing_ok=True)
+    signal.raise_signal(signal.SIGTERM)
 
 if __name__ != "__main__":  # This runs in each child, before its handlers are restored.
-    os.register_at_fork(after_in_child=lambda: signal.raise_signal(signal.SIGTERM))
+    os.register_at_fork(after_in_child=terminate)
 import rdzv.torch.inprocess.patches.fork_server
 
 if __name__ == "__main__":
     for _ in range(2):
         process = multiprocessing.Process(target=int)
         process.start()
+        STARTED.touch()
         process.join()
         print(process.exitcode)
 """
