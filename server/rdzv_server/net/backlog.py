@@ -146,9 +146,13 @@ class Room:
         self._waiting[step] = None
         self._changed()
 
+    def hold(self, held: bool) -> None:
+        """Fill the room so that all steps wait, or undo that once."""
+        self.add((self._bytes_max + 1) * (1 if held else -1))
+
     def pause(self, for_s: float) -> None:
-        self.add(self._bytes_max + 1)
-        self._pace.later(for_s, partial(self.add, -self._bytes_max - 1))
+        self.hold(True)
+        self._pace.later(for_s, partial(self.hold, False))
 
     def cancel(self, step: Action) -> None:
         self._waiting.pop(step, None)
@@ -289,10 +293,10 @@ class Backlog:
                 if self.held:
                     self._pace.defer(self._share, step)
                 else:
-                    self.unstored.add(-UNSTORED_BYTES_MAX - 1)
+                    self.unstored.hold(False)
 
         self.held = True
-        self.unstored.add(UNSTORED_BYTES_MAX + 1)
+        self.unstored.hold(True)
         self._pace.defer(self._share, step)
 
     def unpin(self, answers: list[Answer]) -> None:
@@ -361,7 +365,7 @@ class Backlogs:
 
     def hold_bulk(self, held: bool) -> None:
         """Fill or free the room for bulk writes, while the storage still works on the last one."""
-        self._bulk.add((UNSTORED_BYTES_MAX + 1) * (1 if held else -1))
+        self._bulk.hold(held)
 
     def of(self, run: str, share: Share, *, stores: bool = False) -> Backlog | None:
         """Return the backlog of a run or of its tools. The shared store has none."""

@@ -44,6 +44,15 @@ def replace_beside(cluster: Cluster, other: Host, busy: Host) -> Host:
     return spare
 
 
+def broken_pair(cluster: Cluster) -> tuple[Host, Host]:
+    """Return two nodes that have shut their gates after a failed collective."""
+    hosts = pair(cluster)
+    hosts[0].say(Did.BREAK)
+    for host in hosts:
+        host.shuts()
+    return hosts
+
+
 def stop_after_one_step(hosts: Sequence[Host]) -> None:
     for host in hosts:
         host.gets(Do.HOLD)
@@ -314,10 +323,7 @@ def test_only_worlds_that_cannot_connect_are_retried_slowly(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, connects: bool
 ) -> None:
     monkeypatch.setitem(RETRY_DELAYS_S, 2, 10 * TIMEOUT_S)
-    hosts = a, b = pair(cluster)
-    a.say(Did.BREAK)
-    for host in hosts:
-        host.shuts()
+    hosts = a, b = broken_pair(cluster)
     for host in hosts:
         host.gets(Do.ENTER)
         host.say(Did.ENTER)
@@ -348,10 +354,7 @@ def test_a_planned_change_waits_for_a_step_beyond_the_join_timeout(cluster: Clus
 def test_the_time_to_connect_begins_when_all_have_entered_and_ends_before_the_state(
     cluster: Cluster,
 ) -> None:
-    hosts = a, b = pair(cluster)
-    a.say(Did.BREAK)
-    for host in hosts:
-        host.shuts()
+    a, b = broken_pair(cluster)
     b.gets(Do.ENTER)
     b.say(Did.ENTER)
     a.gets(Do.ENTER)
@@ -369,10 +372,7 @@ def test_the_time_to_connect_begins_when_all_have_entered_and_ends_before_the_st
 def test_the_time_to_connect_does_not_run_while_the_server_with_the_store_is_away(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hosts = a, b = pair(cluster)
-    a.say(Did.BREAK)
-    for host in hosts:
-        host.shuts()
+    hosts = a, b = broken_pair(cluster)
     for host in hosts:
         host.gets(Do.ENTER)
     monkeypatch.setattr(Node, "store_ended", False)
@@ -587,10 +587,7 @@ def test_a_doubtful_exit_with_0_is_a_finish_if_another_node_has_finished(cluster
 
 
 def test_workers_that_are_still_connecting_leave_a_store_that_has_ended(cluster: Cluster) -> None:
-    hosts = a, b = pair(cluster)
-    a.say(Did.BREAK)
-    for host in hosts:
-        host.shuts()
+    a, b = broken_pair(cluster)
     b.enters()
     a.gets(Do.ENTER)
     a.supervisor._timeout_s = 600
