@@ -1,5 +1,6 @@
 """The supervisor's requests to the server. It never blocks on one, because workers may fail."""
 
+import math
 from collections.abc import Callable
 from typing import Literal
 
@@ -9,13 +10,17 @@ from rdzv import operations
 from rdzv.blocking import Generation
 from rdzv.engine.engine import Engine
 from rdzv.engine.latch import Latch
+from rdzv.torch.inprocess.patience import CHECK_S
 from rdzv_proto import limits
-from rdzv_proto.messages import AnyReply, AnyRequest, KvGet
+from rdzv_proto.messages import AnyReply, AnyRequest, Heartbeat, KvGet
 
 Meeting = Literal["addresses", "complete", "entered", "last-step", "pinged", "ranks", "stopped"]
 """The agents' barriers. A node that lacks one leaves the others waiting, so a change of this list
 needs a new `EXCHANGE_FORMAT`.
 """
+
+SILENT_S = 2.0
+"""A working server answers a heartbeat within this time, even over a satellite link."""
 
 
 class Requests:
@@ -23,6 +28,14 @@ class Requests:
 
     def __init__(self, engine: Engine, wake: Callable[[], None], timeout_s: float) -> None:
         self._engine, self._wake, self._timeout_s = engine, wake, timeout_s
+        self._pulse: Latch[AnyReply] | None = None
+        self._pulse_at = -math.inf
+
+    def is_silent(self, now: float) -> bool:
+        """Call this every `CHECK_S`. With a long lease, the session would miss a short stall."""
+        if (self._pulse is None or self._pulse.is_set()) and now >= self._pulse_at + CHECK_S:
+            self._pulse, self._pulse_at = self.ask(Heartbeat()), now
+        return self._engine.away_s > 0 or now > self._pulse_at + SILENT_S
 
     def ask(self, request: AnyRequest) -> Latch[AnyReply]:
         reply: Latch[AnyReply] = Latch()

@@ -39,10 +39,11 @@ class Retries:
         return 0.0 if was_slow else RETRY_DELAYS_S.get(self.count, 0.0)
 
     def begin_world(self) -> None:
-        self.is_late, self._connect_by, self._has_begun = False, math.inf, True
+        self._has_begun = True
+        self.restart_clock()
 
-    def excuse(self) -> None:
-        """The server is away. It may host the workers' store, so their time begins anew."""
+    def restart_clock(self) -> None:
+        """Let the time to connect begin anew."""
         self.is_late, self._connect_by = False, math.inf
 
     def exceeded(self, now: float, timeout_s: float) -> Limit | None:

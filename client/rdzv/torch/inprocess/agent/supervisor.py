@@ -384,6 +384,8 @@ class Supervisor:
                 self._server.ask(operations.kv_set(generation.fence, state_key(pool), b""))
         if worker is None or not meeting[0].is_set() or generation.over:
             return
+        if self._node.server_store and self._server.is_silent(time.monotonic()):
+            self._retries.restart_clock()  # The workers meet in its store.
         if limit := self._retries.exceeded(time.monotonic(), self._timeout_s):
             text = f"it did not connect to all ranks within {limit}"
             worker.said.setdefault(Did.BREAK, Update(Did.BREAK, pool.world, text))
@@ -514,8 +516,6 @@ class Supervisor:
             self._pool.answer_exits(self._may_save_at_exit)
             self._check()
             self.network.serve()
-            if self._node.server_store and self._node.engine.away_s:
-                self._retries.excuse()
             if condition() and not self._join.needs_restart:
                 return True
             now = time.monotonic()

@@ -386,6 +386,28 @@ def test_the_time_to_connect_does_not_run_while_the_server_with_the_store_is_awa
     assert "did not connect to all ranks" in a.gets(Do.SHUT).text
 
 
+@pytest.mark.slow
+def test_a_stall_that_the_session_misses_does_not_use_up_the_time_to_connect(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosts = a, b = broken_pair(cluster)
+    for host in hosts:
+        host.gets(Do.ENTER)
+    monkeypatch.setattr(Node, "store_ended", False)
+    monkeypatch.setattr(type(a.node.engine), "away_s", 0.0)
+    a.node.server_store = True
+    a.say(Did.ENTER)
+    a.sets_timeout(3.0)
+    b.say(Did.ENTER)
+    until(lambda: a.supervisor._retries._connect_by < math.inf, TIMEOUT_S, "its time runs")
+    cluster.servers[0].signal(signal.SIGSTOP)
+    try:
+        stays(lambda: not a.has_order, 8.0, "the store does not answer")
+    finally:
+        cluster.servers[0].signal(signal.SIGCONT)
+    assert "did not connect to all ranks" in a.gets(Do.SHUT).text
+
+
 def test_a_drain_does_not_wait_for_the_step_of_a_worker_that_hangs(cluster: Cluster) -> None:
     a, b = pair(cluster, timeout_s=3.0)
     assert not cluster.servers[0].rdzv("drain", "b", "--run", "job", "--now", "--yes").returncode
