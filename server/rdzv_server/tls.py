@@ -30,6 +30,9 @@ CLIENT_HELLO_BYTES_MAX = 8 << 10
 PLAIN_MESSAGES_MAX = 8
 """A client sends two hellos at most. A record of zeros would count as 2,000, and cost 4 ms."""
 
+EXTENSIONS_MAX = 128
+"""Real hellos have about twenty. Reading the 2,000 that fit would take 3 ms."""
+
 KEPT_LISTS = (5, 47)
 """The extensions `status_request` and `certificate_authorities`. OpenSSL keeps their entries for as
 long as the connection lives, at up to fifty times their size.
@@ -212,7 +215,9 @@ class TlsConnection(ssl.SSLObject):
             self._messages_left -= 1
             if self._messages_left < 0:
                 raise _refusal("TOO_MANY_MESSAGES", "too many messages in the TLS handshake")
-            for kind, size in _extensions(hello):
+            for count, (kind, size) in enumerate(_extensions(hello)):
+                if count >= EXTENSIONS_MAX:
+                    raise _refusal("TOO_MANY_EXTENSIONS", "the ClientHello has too many extensions")
                 if kind in KEPT_LISTS and size > KEPT_LIST_BYTES_MAX:
                     text = "the ClientHello lists too many CAs or OCSP responders"
                     raise _refusal("CLIENT_HELLO_LIST_TOO_LONG", text)
@@ -314,7 +319,7 @@ def peer_names(ssl_object: Any) -> tuple[str, ...] | None:
         return None
     try:
         found = ssl_object.getpeercert() or {}
-    except UnicodeDecodeError:  # A CA may sign any bytes. They name no node.
+    except ValueError:  # A CA may sign any bytes, and a bad record may have ended TLS meanwhile.
         return ()
     return certificates.names(found)
 

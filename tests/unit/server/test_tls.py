@@ -511,6 +511,25 @@ def test_a_hello_of_countless_empty_parts_is_not_read_to_its_end(
     assert not isinstance(refused.value, ssl.SSLWantReadError)
 
 
+def test_a_valid_hello_with_countless_extensions_is_refused(files: Files) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, None).context
+    padding = [(0x7000 + number, b"") for number in range(1_000)]
+    incoming = ssl.MemoryBIO()
+    incoming.write(in_records(hello_with_key(29, b"\x09" + bytes(31), 29, *padding), 8_000))
+    with pytest.raises(ssl.SSLError, match="too many extensions"):
+        server.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
+
+
+def test_t4_a_connection_that_a_bad_record_has_ended_names_no_node(files: Files) -> None:
+    server = ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, files.ca_path)
+    _, far = shake(server.context, client_context(files, files.ca.issue_cert("node-3")))
+    assert isinstance(far, tls.TlsConnection)
+    far.received.write(b"\x17\3\3\0\x20" + bytes(32))
+    with pytest.raises(ssl.SSLError):
+        far.read()
+    assert tls.peer_names(far) == ()
+
+
 def test_an_oversized_certificate_chain_is_refused(files: Files) -> None:
     cert = files.write("s.pem", files.ca.issue_cert("server"))
     server = ServerTls(cert, None, files.ca_path).context
