@@ -1158,6 +1158,8 @@ class MemberPage(Reply, frozen=True, kw_only=True):
     """The live generation that `group_rank` belongs to."""
     members: list[MemberStatus] = []
     total: Count = 0
+    last_generation: Count = 0
+    """Without `fence`: the number of the last generation before the server forgot the run."""
 
 
 class ShowGeneration(Request, frozen=True, kw_only=True):

@@ -138,6 +138,8 @@ def _heartbeat(tables: Tables, session: Session, _request_id: int, ask: msg.Hear
 
 def _members(tables: Tables, session: Session, ask: msg.Members) -> msg.MemberPage:
     _check_own_run(session, ask.run)
+    if ask.fence is None and ask.run in tables.tombstones:
+        return msg.MemberPage(last_generation=tables.tombstones[ask.run])
     return status.members(tables, session.grant, ask)
 
 

@@ -117,6 +117,7 @@ def members(tables: Tables, grant: Grant, ask: msg.Members) -> msg.MemberPage:
         fence=run.fence,
         members=[_member_status(tables, live, m) for m in page],
         total=len(rows),
+        last_generation=run.number if run.generation is None else 0,
     )
 
 

@@ -119,10 +119,7 @@ class Absence:
                 return joined.fence.generation > own.number + 1
             if joined.previous is not None and self._has_older_state(own):
                 return joined.previous > own.fence
-            # A server that has only restarted counts on. With other state, its numbers say nothing.
-            then, now = self._welcome, self._engine.welcome
-            is_same_state = then and now and then.epoch == now.epoch
-            remembers = is_same_state and own.fence.epoch < joined.fence.epoch
+            remembers = self._is_same_state and own.fence.epoch < joined.fence.epoch
             if remembers and joined.fence.generation > own.number + 1:
                 return True
             # During a suspension, the job may have been started again.
@@ -184,8 +181,17 @@ class Absence:
             reply = self._ask(ask, deadline - time.monotonic()).value
         if reply is None:
             self._unanswered_at = time.monotonic()
-        newest = reply.fence if isinstance(reply, msg.MemberPage) else None
-        return own is not None and newest is not None and newest > own.fence
+        if own is None or not isinstance(reply, msg.MemberPage):
+            return False
+        if reply.fence is not None:
+            return reply.fence > own.fence
+        return self._is_same_state and reply.last_generation > own.number
+
+    @property
+    def _is_same_state(self) -> bool:
+        """A server that has only restarted counts on. With other state, its numbers say nothing."""
+        then, now = self._welcome, self._engine.welcome
+        return bool(then and now and then.epoch == now.epoch)
 
     def _may_have_missed_the_end(self) -> bool:
         """True after a long nap, unless the server says that the world still lives.

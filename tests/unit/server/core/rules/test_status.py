@@ -103,6 +103,20 @@ def test_a_node_may_list_its_own_run_only(lab: Lab) -> None:
     refused(a.ask(msg.Members(run="other")), ErrorCode.UNKNOWN_RUN)
 
 
+@pytest.mark.parametrize("is_reopened", [False, True])
+def test_a_node_learns_the_last_generation_of_its_forgotten_run(
+    lab: Lab, is_reopened: bool
+) -> None:
+    for node in lab.world("a", "b"):
+        node.leave()
+    lab.core.tables.forget_run(lab.core.tables.runs[RUN])
+    late = lab.node("late")
+    if is_reopened:
+        late.join()
+    page = expect(msg.MemberPage, late.ask(msg.Members(run=RUN)))
+    assert (page.fence, page.last_generation) == (None, 1)
+
+
 # --- generations --------------------------------------------------------------------------------
 
 

@@ -10,7 +10,7 @@ from rdzv.torch.inprocess.agent import absence as module
 from rdzv.torch.inprocess.agent.absence import Absence
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.limits import REJOIN_S
-from rdzv_proto.messages import Alive, Error, Fence
+from rdzv_proto.messages import Alive, Error, Fence, MemberPage
 
 pytestmark = pytest.mark.torch
 
@@ -239,6 +239,22 @@ def test_s39_a_server_that_wakes_after_the_job_still_confirms_its_world(
         for answer in asked:
             answer(Alive())
     assert absence.is_left_behind(LAST, None, 0.0) is (ended is not None)
+
+
+@pytest.mark.parametrize(
+    ("later", "epoch", "is_overtaken"), [(0, 1, False), (1, 1, True), (1, 2, False)]
+)
+def test_s39_a_forgotten_run_shows_by_its_last_number_that_it_went_on(
+    later: int, epoch: int, is_overtaken: bool
+) -> None:
+    page = MemberPage(last_generation=LAST.number + later)
+    engine: Any = SimpleNamespace(
+        run="job", welcome=SimpleNamespace(epoch=1), connected=False,
+        submit=lambda _, callback: callback(page),
+    )  # fmt: skip
+    absence = Absence(engine)
+    engine.welcome = SimpleNamespace(epoch=epoch)
+    assert absence.is_overtaken(LAST) is is_overtaken
 
 
 def test_the_workers_of_a_node_wait_only_once_for_a_silent_server(
