@@ -14,7 +14,7 @@ evicted early. When they hold up the queue, they are set aside and keep their ti
 
 import enum
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Container, Hashable, Iterable
 
 from msgspec import Struct
@@ -65,6 +65,11 @@ ABANDONED_MIN = 32
 """Setting aside begins when this many more handshakes have failed than succeeded, and ends when as
 many succeed in a row. A job on busy machines also pauses, but its handshakes succeed."""
 
+HOGS_MIN, HOGS_WITHIN_S, HOG_S = 32, 8.0, 0.25
+"""A hog is a handshake that fails after holding a scarce place for `HOG_S`. That is dozens of
+honest ones, so successes cannot make up for many hogs. Those set aside fail only after 5 s.
+"""
+
 
 class Stage(enum.IntEnum):
     """How far an opening has come."""
@@ -97,6 +102,7 @@ class _Opening(Struct):
     stage: Stage = Stage.SILENT
     ticket: Hashable = None
     """The ticket that makes it credible, if any."""
+    is_aside: bool = False
 
 
 class Admission:
@@ -117,6 +123,9 @@ class Admission:
         self._aside: dict[object, _Opening] = {}
         self._aside_max = min(ASIDE_MAX, connections_max // 4 - self.openings_max)
         self._abandoned = 0
+        self._hogs = deque([-math.inf] * HOGS_MIN, HOGS_MIN)
+        """When the last ones began."""
+        self._is_hogged = False
         self._blocked_since: float | None = None
         """Connections have been waiting since then, and no client has got in."""
         self._by_host: Counter[str] = Counter()
@@ -221,7 +230,7 @@ class Admission:
         opening = self._aside.pop(entry, None) or self._drop_opening(entry, 1)
         if opening is not None:
             if opening.stage is not Stage.SILENT:  # store clients need no handshake
-                self._blocked_since = None
+                self._blocked_since = self._blocked_since if self._is_hogged else None
                 self._abandoned = max(0, self._abandoned - 1)
             self._notify()
 
@@ -316,7 +325,8 @@ class Admission:
         if self._blocked_since is None:
             self._blocked_since = now
         since = self._blocked_since
-        if now - since < ASIDE_AFTER_S or self._abandoned < ABANDONED_MIN:
+        self._is_hogged = now - self._hogs[0] < HOGS_WITHIN_S
+        if now - since < ASIDE_AFTER_S or not (self._is_hogged or self._abandoned >= ABANDONED_MIN):
             return []
         self._blocked_since = None
         moved, kept = [], set(queued)
@@ -326,7 +336,7 @@ class Admission:
                 if len(self._aside) >= self._aside_max and not self._evict_aside(since):
                     break
                 self._drop_opening(entry, 0)
-                self._aside[entry] = opening
+                self._aside[entry], opening.is_aside = opening, True
                 moved.append(entry)
         return moved
 
@@ -342,6 +352,9 @@ class Admission:
     def _count_failure(self, opening: _Opening | None) -> None:
         """A handshake that completes but leads to no accepted hello has wasted its place too."""
         if opening is not None and opening.stage is not Stage.SILENT:
+            held_s = math.inf if opening.is_aside else self._pressed_at - opening.since
+            if opening.stage is Stage.HANDSHAKE and held_s > HOG_S:
+                self._hogs.append(opening.since)
             self._abandoned += 1
             if self._abandoned >= ABANDONED_MIN:
                 self._abandoned = 2 * ABANDONED_MIN

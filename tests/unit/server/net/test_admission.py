@@ -318,6 +318,13 @@ def test_abandoned_handshakes_keep_out_neither_near_nor_distant_clients(needs_s:
     assert max(waits[50:]) < 0.5
 
 
+def test_many_honest_clients_do_not_hide_abandoned_handshakes() -> None:
+    abandoned = [Caller(n / 200, "home", Stage.HANDSHAKE) for n in range(4_000)]
+    honest = [Caller(n / 300, "home", Stage.HANDSHAKE, 0.01) for n in range(6_000)]
+    play(abandoned + honest, 22)
+    assert max(caller.in_at - caller.came_at for caller in honest) < 2
+
+
 @pytest.mark.parametrize("needs_s", [0.05, 1.9])
 def test_no_handshake_of_a_large_job_is_set_aside(needs_s: float) -> None:
     herd = [Caller(0, "home", Stage.HANDSHAKE, needs_s) for _ in range(4_000)]
