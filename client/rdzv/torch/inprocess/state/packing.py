@@ -88,7 +88,7 @@ def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
             f"elastic() cannot send {where}, which is quantized or nested. If it never changes, "
             "keep it outside the objects that you pass"
         )
-    if isinstance(value, torch.Tensor) and value.layout in (torch.strided, torch.sparse_coo):
+    if isinstance(value, torch.Tensor):
         return _encode_any_tensor(value, tensors, where)
     if isinstance(value, deque):
         return ["deque", _encode(list(value), tensors, where), value.maxlen]
@@ -110,6 +110,11 @@ def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
 
 def _encode_any_tensor(value: torch.Tensor, tensors: list[torch.Tensor], where: str) -> object:
     """A subclass, such as torchao's 8-bit state, may lack the operations that sending needs."""
+    if value.layout not in (torch.strided, torch.sparse_coo):
+        raise TypeError(
+            f"elastic() cannot send {where}, which has the layout {value.layout}. Use a dense or "
+            "COO tensor, or a buffer with persistent=False"
+        )
     if type(value) in (torch.Tensor, torch.nn.Parameter) or is_sharded(value):
         return _encode_tensor(value.detach(), tensors)
     try:

@@ -97,6 +97,8 @@ def is_collective_error(error: BaseException | None, *, wrapped: bool = True) ->
 
 def describe(error: BaseException) -> str:
     """Return the gist. gloo puts a source path before it, and general advice behind it."""
+    if isinstance(error, BaseExceptionGroup):  # Its own text only counts the others.
+        return describe(error.exceptions[0])
     text = str(error).partition("\n")[0].partition(". This is typically")[0]
     if _GLOO_SOURCE.search(text):
         return _GLOO_SOURCE.split(text)[-1]

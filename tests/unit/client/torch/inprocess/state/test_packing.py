@@ -128,6 +128,14 @@ def test_a_checksum_shows_a_change_in_any_chunk_and_a_swap_of_two() -> None:
     assert len({of(one) for one in (weights, weights.roll(size), *changed)}) == 5
 
 
+def test_a_compressed_sparse_tensor_is_refused_with_its_layout() -> None:
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # torch calls them beta.
+        adjacency = torch.eye(2).to_sparse_csr()
+    with pytest.raises(TypeError, match=r"state\['adj'\], which has the layout torch.sparse_csr"):
+        packing.pack({"adj": adjacency}, "state")
+
+
 def test_a_quantized_tensor_is_refused_by_name() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch has deprecated them.

@@ -119,6 +119,11 @@ def test_a_folder_named_gloo_does_not_make_an_error_that_of_a_collective(
     assert describe(error) == (text.partition("] ")[2] if is_gloos else f"RuntimeError: {text}")
 
 
+def test_an_error_in_a_task_group_keeps_its_reason() -> None:
+    group = ExceptionGroup("unhandled errors in a TaskGroup", [ValueError("bad batch")])
+    assert describe(ExceptionGroup("outer", [group])) == "ValueError: bad batch"
+
+
 def test_the_node_of_rank_0_reaches_its_store_without_its_own_name_or_address() -> None:
     with bind_free_port() as free:
         port = str(free.getsockname()[1])
