@@ -348,8 +348,9 @@ class Acceptor:
         return self._handshakes_full() or self._admission.full or self._admission.crowded
 
     def _handshakes_full(self) -> bool:
-        """True if no handshake may begin. During a flood, silent connections do not count."""
-        idle = len(self._untouched) if self._admission.flooded(self._loop.time()) else 0
+        """True if no handshake may begin. Under attack, silent connections do not count."""
+        admission, now = self._admission, self._loop.time()
+        idle = len(self._untouched) if admission.flooded(now) or admission.hogged(now) else 0
         active = len(self._arriving) - len(self._aside) - idle
         return self._tls is not None and active >= TLS_HANDSHAKES_MAX
 

@@ -66,7 +66,7 @@ ABANDONED_MIN = 32
 many succeed in a row. A job on busy machines also pauses, but its handshakes succeed."""
 
 HOGS_MIN, HOGS_WITHIN_S, HOG_S = 32, 8.0, 0.25
-"""A hog is a handshake that fails after holding a scarce place for `HOG_S`. That is dozens of
+"""A hog is an opening that fails after holding a scarce place for `HOG_S`. That is dozens of
 honest ones, so successes cannot make up for many hogs. Those set aside fail only after 5 s.
 """
 
@@ -221,6 +221,10 @@ class Admission:
         """True while places are scarce and most openings never get in."""
         return now < self._flood_until
 
+    def hogged(self, now: float) -> bool:
+        """True if many openings have lately held scarce places in vain, however many got in."""
+        return now - self._hogs[0] < HOGS_WITHIN_S
+
     def hold(self, holder: object) -> None:
         """Count another descriptor, such as a store's port, until `closed` is called."""
         self._connections.add(holder)
@@ -325,7 +329,7 @@ class Admission:
         if self._blocked_since is None:
             self._blocked_since = now
         since = self._blocked_since
-        self._is_hogged = now - self._hogs[0] < HOGS_WITHIN_S
+        self._is_hogged = self.hogged(now)
         if now - since < ASIDE_AFTER_S or not (self._is_hogged or self._abandoned >= ABANDONED_MIN):
             return []
         self._blocked_since = None
@@ -351,10 +355,11 @@ class Admission:
 
     def _count_failure(self, opening: _Opening | None) -> None:
         """A handshake that completes but leads to no accepted hello has wasted its place too."""
-        if opening is not None and opening.stage is not Stage.SILENT:
-            held_s = math.inf if opening.is_aside else self._pressed_at - opening.since
-            if opening.stage is Stage.HANDSHAKE and held_s > HOG_S:
-                self._hogs.append(opening.since)
+        if opening is None:
+            return
+        if opening.is_aside or self._pressed_at - opening.since > HOG_S:
+            self._hogs.append(opening.since)
+        if opening.stage is not Stage.SILENT:
             self._abandoned += 1
             if self._abandoned >= ABANDONED_MIN:
                 self._abandoned = 2 * ABANDONED_MIN

@@ -325,6 +325,21 @@ def test_many_honest_clients_do_not_hide_abandoned_handshakes() -> None:
     assert max(caller.in_at - caller.came_at for caller in honest) < 2
 
 
+@pytest.mark.parametrize("stage", Stage)
+@pytest.mark.parametrize(("held_s", "is_hogged"), [(0.1, False), (1.7, True)])
+def test_an_opening_that_fails_late_is_a_hog_at_whatever_stage_it_ends(
+    stage: Stage, held_s: float, is_hogged: bool
+) -> None:
+    admission = Admission(20_000)
+    entries = filled(admission, 64)
+    admission.pressed(held_s)
+    for entry in entries:
+        admission.advanced(entry, stage)
+        admission.closed(entry)
+    assert admission.hogged(held_s) is is_hogged
+    assert not admission.hogged(60)
+
+
 @pytest.mark.parametrize("needs_s", [0.05, 1.9])
 def test_no_handshake_of_a_large_job_is_set_aside(needs_s: float) -> None:
     herd = [Caller(0, "home", Stage.HANDSHAKE, needs_s) for _ in range(4_000)]
