@@ -124,7 +124,7 @@ class Admission:
         self._aside_max = min(ASIDE_MAX, connections_max // 4 - self.openings_max)
         self._abandoned = 0
         self._hogs = deque([-math.inf] * HOGS_MIN, HOGS_MIN)
-        """When the last ones began."""
+        """When the last ones were last known to hold a scarce place."""
         self._is_hogged = False
         self._blocked_since: float | None = None
         """Connections have been waiting since then, and no client has got in."""
@@ -358,7 +358,7 @@ class Admission:
         if opening is None:
             return
         if opening.is_aside or self._pressed_at - opening.since > HOG_S:
-            self._hogs.append(opening.since)
+            self._hogs.append(max(opening.since, self._pressed_at))
         if opening.stage is not Stage.SILENT:
             self._abandoned += 1
             if self._abandoned >= ABANDONED_MIN:

@@ -326,7 +326,7 @@ def test_many_honest_clients_do_not_hide_abandoned_handshakes() -> None:
 
 
 @pytest.mark.parametrize("stage", Stage)
-@pytest.mark.parametrize(("held_s", "is_hogged"), [(0.1, False), (1.7, True)])
+@pytest.mark.parametrize(("held_s", "is_hogged"), [(0.1, False), (1.7, True), (9.5, True)])
 def test_an_opening_that_fails_late_is_a_hog_at_whatever_stage_it_ends(
     stage: Stage, held_s: float, is_hogged: bool
 ) -> None:
