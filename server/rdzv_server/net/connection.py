@@ -1,28 +1,23 @@
 """A client's connection, which turns bytes into requests and messages into bytes.
 
-Malformed input is answered here, and a hello waits here for its proof. The core therefore sees only
-typed messages, and only hellos of authenticated clients.
+Malformed input is answered here, so the core sees only typed messages.
 """
 
 import asyncio
-from collections.abc import Callable
+import ssl
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from msgspec.structs import replace
 
 from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
-from rdzv_proto.auth import EVERYTHING, PASS_TLS_THROUGH
 from rdzv_proto.errors import ERRORS, ErrorCode
 from rdzv_proto.framing import MAGIC, PREAMBLE_BYTES, FrameTooLargeError, Opening, sniff
-from rdzv_server import log, tls
+from rdzv_server import log
 from rdzv_server.core import events
-from rdzv_server.core.coordinator import Coordinator
-from rdzv_server.net import read_only
 from rdzv_server.net.accept import Reporter
-from rdzv_server.net.admission import Admission, Stage
-from rdzv_server.net.auth import NO_PROOF, Challenge, Delays, Gate, Hello, holder
+from rdzv_server.net.auth import Delays, Hello
 from rdzv_server.net.backlog import (
     COPIED_BYTES_MAX,
     MAY_BE_LARGE,
@@ -31,18 +26,16 @@ from rdzv_server.net.backlog import (
     PACED,
     SMALL_BYTES_MAX,
     Backlog,
-    Backlogs,
     Overtaking,
     carried_bytes,
     has_shared_result,
     is_bulk,
 )
+from rdzv_server.net.greeting import Entrance, Greeting, no_version
 from rdzv_server.net.pacing import UNREAD_BYTES_MAX, Pace, TokenBucket
 from rdzv_server.net.postponed import Postponed
+from rdzv_server.net.standby import Redirector
 from rdzv_server.net.stream import FrameStream, Stream, discard
-
-if TYPE_CHECKING:
-    from rdzv_server.net.standby import Redirector
 
 _NO_HTTP = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
@@ -52,32 +45,18 @@ _NO_HTTP = (
 UNACKNOWLEDGED_MS_MIN = 5_000
 """However short the lease is, a few lost packets in a row must not end a connection."""
 
-OPENING_FRAMES_MAX = 8
-"""A client needs up to four frames to get in: hello and proof, and both again if its session is
-lost. New connections share their time, so more frames would delay members that reconnect.
-"""
-
-UNPROVED_FRAMES_MAX = 2
-"""If tokens are required, the second frame must be the proof. A flood would cost more otherwise."""
-
 PAUSE_S = 0.05
 """A connection with too many postponed requests is checked again after this long."""
 
 _DENIED = (ErrorCode.UNAUTHENTICATED, ErrorCode.NOT_PERMITTED)
 
 
-class Host(Protocol):
+class Host(Entrance, Protocol):
     """The part of the server that connections use."""
 
     pace: Pace
-    backlogs: Backlogs
-    admission: Admission
-    gate: Gate | None
-    redirector: Redirector | None
     delays: Delays
     report: Reporter
-    core: Coordinator
-    """Connections only query the core. All input goes through the methods below."""
 
     def connected(self, stream: Stream) -> None:
         """Register an open socket."""
@@ -124,16 +103,17 @@ class Connection(FrameStream):
         self._accepted = False
         """The core has accepted its hello. The welcome may still wait for the storage."""
         self._is_tool = False
-        self._opening_frames = self._encrypted_bytes = 0
-        self._opening_frames_max = OPENING_FRAMES_MAX if host.gate is None else UNPROVED_FRAMES_MAX
+        self._encrypted_bytes = 0
         self._overtaking = Overtaking()
-        self._challenge: Challenge | None = None
+        self._greeting = Greeting(host, self)
         self.resumes: msg.Resume | None = None
         """The session from an earlier welcome that its hello names."""
         self._unread = False
         """We or TCP cut it because it took no output."""
-        self._proof: bytes | None = None
-        """The server's proof, which goes into the answer to the hello."""
+
+    @property
+    def ssl_object(self) -> ssl.SSLObject | None:
+        return None if self._transport is None else self._transport.get_extra_info("ssl_object")
 
     # --- from the loop ------------------------------------------------------------------------
 
@@ -157,7 +137,7 @@ class Connection(FrameStream):
         self.feed(data)
         if self._paused:
             self.note_old_input()
-            if not self._opening_frames:
+            if not self._greeting.frames:
                 self._host.admission.queued(self, True)
         if self._input_bytes or self.postponed is not None or len(self._frames):
             self._recount_input()
@@ -174,7 +154,7 @@ class Connection(FrameStream):
             super().resume()
             if self._paused:  # That turn may have opened its session.
                 self.note_old_input()
-            if not self._accepted and (self._opening_frames or not self._paused):
+            if not self._accepted and (self._greeting.frames or not self._paused):
                 self._host.admission.queued(self, False)
             self._recount_input()
 
@@ -198,20 +178,13 @@ class Connection(FrameStream):
         self._cancel_preamble_timer()
         reason = "connection closed" if exc is None else str(exc)
         log.debug("connection_closed", peer=self.peer, reason=reason)
-        hello = None if self._challenge is None else self._challenge.hello
-        if isinstance(hello, msg.HelloNode) and hello.ticket is None:
-            self.warn("auth_failed", "a node left when it was asked for a token")
-            self._auth_failed(hello, "no token")
+        self._greeting.closed()
         self._host.disconnected(self, reason)
 
     @property
     def keeps_lease(self) -> bool:
         """A death would have closed it. Its process may be paused, or its link may be full."""
         return self._unread and self.greeted and not self._is_tool
-
-    def _auth_failed(self, hello: Hello, reason: str) -> None:
-        node = hello if isinstance(hello, msg.HelloNode) else None
-        self._host.handle(events.AuthFailed(node, self.peer_host, reason))
 
     def _cancel_preamble_timer(self) -> None:
         if self._preamble_timer is not None:
@@ -258,13 +231,13 @@ class Connection(FrameStream):
 
     def _answer_hello(self, request_id: int, message: msg.AnyReply | msg.AnyPush) -> None:
         if isinstance(message, msg.Welcome | msg.Error):
-            message = self._with_proof(message)
+            message = self._greeting.with_proof(message)
         if isinstance(message, msg.Welcome):
             self._welcome(message)
             if (redirector := self._host.redirector) is not None:
                 message = replace(message, shard=redirector.own, shards=redirector.shards)
         elif isinstance(message, msg.Error) and message.code in _DENIED:
-            self._deny(request_id, message)
+            self.deny(request_id, message)
             return
         self.send(self.codec.encode(request_id, message))
         if isinstance(message, msg.Error) and message.code == ErrorCode.SERVER_BUSY:
@@ -283,12 +256,7 @@ class Connection(FrameStream):
         # A one-way link would otherwise last for 15 minutes.
         self._set_tcp_timeout(max(welcome.lease_ms, UNACKNOWLEDGED_MS_MIN))
 
-    def _with_proof(self, answer: msg.Welcome | msg.Error) -> msg.Welcome | msg.Error:
-        """Add the server's proof to the answer to a hello, if the client has given its own."""
-        proof, self._proof = self._proof, None
-        return answer if proof is None else replace(answer, proof=proof)
-
-    def _deny(self, request_id: int, error: msg.Error) -> None:
+    def deny(self, request_id: int, error: msg.Error) -> None:
         """Refuse a client. The answer is delayed, and nothing is read until then."""
         self.warn("auth_failed", error.message)
         self._ignoring_input = True
@@ -321,7 +289,7 @@ class Connection(FrameStream):
         self.finish(linger=not self._host.admission.scarce)
 
     def redirect(self, goodbye: msg.Goodbye) -> None:
-        self.goodbye(replace(goodbye, proof=self._proof))
+        self.goodbye(self._greeting.with_proof(goodbye))
 
     def _postponed(self, backlog: Backlog) -> Postponed:
         if self.postponed is None:
@@ -346,7 +314,9 @@ class Connection(FrameStream):
         version = self._opening[len(MAGIC)]
         rest, self._opening = self._opening[PREAMBLE_BYTES:], b""
         if not codec.SUPPORTED.may_agree(version):
-            self._no_version(f"version {version}")
+            text = no_version(f"version {version}", self._host.core)
+            self.warn("version_refused", text)
+            self.goodbye(msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
             return b""
         self._open = True
         self._cancel_preamble_timer()
@@ -384,21 +354,18 @@ class Connection(FrameStream):
         store.data_received(data)
 
     def too_large(self, error: FrameTooLargeError) -> None:
-        self._reject("frame_too_large", ErrorCode.FRAME_TOO_LARGE, str(error))
+        self.reject("frame_too_large", ErrorCode.FRAME_TOO_LARGE, str(error))
 
     def take(self, body: bytes) -> None:
         """Decode one frame, and pass on, postpone or refuse its request."""
-        if not self._accepted:
-            self._opening_frames += 1
-            if text := self._too_costly(body):
-                self._reject("malformed_request", ErrorCode.MALFORMED, text)
-                return
+        if not self._accepted and (text := self._greeting.count(body)):
+            self.reject("malformed_request", ErrorCode.MALFORMED, text)
+            return
         try:
             request_id, message = self.codec.decode_request(body, agreed=self.greeted)
         except codec.MalformedError as error:
             self.malformed(error)
-            if len(body) > codec.CHEAP_BYTES_MAX:  # A stranger may waste that much only once.
-                self._opening_frames = OPENING_FRAMES_MAX
+            self._greeting.wasted(body)
             return
         if len(body) > limits.FRAME_BYTES_MAX_CONTROL and not message.carries_values:
             self._refuse(
@@ -419,21 +386,8 @@ class Connection(FrameStream):
             message = self._postponed(backlog).overtake(message)
         if self._accepted:
             self._host.received(self, request_id, message)
-        elif self._challenge is not None and isinstance(message, Hello):
-            text = "a second hello arrived in place of the proof"
-            self._reject("malformed_request", ErrorCode.MALFORMED, text)
         else:
-            self._before_welcome(request_id, message, body)
-
-    def _too_costly(self, body: bytes) -> str:
-        """Return why a stranger's frame is not worth decoding, if it is not."""
-        if self._opening_frames > self._opening_frames_max:
-            return "too many frames arrived without an accepted hello"
-        try:
-            codec.check_opening(body, challenged=self._challenge is not None)
-        except codec.MalformedError as error:
-            return str(error)
-        return ""
+            self._greeting.take(request_id, message, body)
 
     def take_postponed(self, request_id: int, message: msg.AnyRequest) -> None:
         self.note_old_input()
@@ -452,79 +406,16 @@ class Connection(FrameStream):
             return backlog.unsent.full or not self._host.core.tables.read_only
         return backlog.unstored.full or self._full
 
-    def _before_welcome(self, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
-        """Pass a hello on to the core once its sender has given any proof that is required."""
-        gate = self._host.gate
-        ssl_object = self._transport and self._transport.get_extra_info("ssl_object")
-        if isinstance(message, Hello):
-            if not self._agree(message, body) or self._cannot_prove(request_id, message):
-                return
-            if gate is not None:
-                self._challenge = gate.challenge(message, body)
-                self._host.admission.advanced(self, gate.stage(message), holder(message.ticket))
-                self.send(self.codec.encode(request_id, self._challenge.message()))
-                return
-            self._host.admission.advanced(self, Stage.CREDIBLE)
-            if (names := tls.peer_names(ssl_object)) is not None:
-                self._host.handle(events.Authenticated(self.conn, EVERYTHING, names))
-        elif (
-            isinstance(message, msg.Authenticate)
-            and gate is not None
-            and self._challenge is not None
-        ):
-            asked, self._challenge = self._challenge, None
-            passed = gate.check(asked, message, tls.own_digest(ssl_object))
-            if passed is None:
-                error = gate.wrong_proof(asked, message)
-                proxy = error.action == PASS_TLS_THROUGH
-                self._auth_failed(asked.hello, "a proxy ends its TLS" if proxy else "wrong token")
-                self._deny(request_id, error)
-                return
-            self._proof, self._opening_frames_max = passed.proof, OPENING_FRAMES_MAX
-            # Its hello may still be refused, so a proof protects no more places than a ticket.
-            self._host.admission.advanced(self, Stage.CREDIBLE, holder(message))
-            self._host.handle(
-                events.Authenticated(
-                    self.conn, passed.grant, tls.peer_names(ssl_object), message.key.hex()
-                )
-            )
-            message = passed.hello
-        if isinstance(message, Hello):
-            tls.mark_authenticated(ssl_object)
-            if self._for_other_shard(message):
-                return
-        if isinstance(message, msg.HelloNode | msg.HelloWorker):
-            self.resumes = message.resume
-            if self.resumes is None and (refusal := self._cannot_store(message.run)):
-                self.send(self.codec.encode(request_id, self._with_proof(refusal)))
-                return
-            if self._may_enter(message.run):
-                self._on_time_of(message.run, partial(self._pass_on, request_id, message))
-                return
-        self._pass_on(request_id, message)
-
-    def _cannot_prove(self, request_id: int, hello: Hello) -> bool:
-        """A client with a token will hang up. A leader that heard it would never step down."""
-        if self._host.gate or not (hello.ticket and self._host.core.tables.settings.leader):
-            return False
-        self._auth_failed(hello, "this server runs without --token-file")
-        self.send(self.codec.encode(request_id, NO_PROOF))
-        self.finish()
-        return True
-
-    def _on_time_of(self, run: str, step: Callable[[], None]) -> None:
+    def pass_on_in_time_of(self, run: str, request_id: int, hello: Hello) -> None:
         """Charge a hello to its run, so that a costly one delays no other."""
-        share = self._pace.presence(run)
+        share, step = self._pace.presence(run), partial(self.pass_on, request_id, hello)
         if self._pace.has_time(share):
             self._pace.spend(share, step)
         else:
             self.share, self._unfinished = share, step
 
-    def _may_enter(self, run: str) -> bool:
-        state = self._host.core.tables.connections.get(self.conn)
-        return state is not None and state.grant.covers(run)
-
-    def _pass_on(self, request_id: int, message: msg.AnyRequest) -> None:
+    def pass_on(self, request_id: int, message: msg.AnyRequest) -> None:
+        """Pass a request of the greeting to the core, and see if that has accepted a hello."""
         self._host.received(self, request_id, message)
         if (payer := self._host.core.payer(self.conn)) is not None:
             self._accepted = True
@@ -534,46 +425,12 @@ class Connection(FrameStream):
             self.belong_to(self._host.backlogs.of(payer, self.share))
             self._is_tool = isinstance(message, msg.HelloAdmin)
 
-    def _cannot_store(self, run: str) -> msg.Error | None:
-        """Return the refusal for a new session of this run, if its record would have to wait."""
-        tables = self._host.core.tables
-        if tables.read_only:
-            return read_only.refusal(tables.read_only)
-        if not self._host.backlogs.takes_sessions(run) and self._may_enter(run):
-            return read_only.writes_too_fast(run)
-        return None
-
-    def _for_other_shard(self, hello: Hello) -> bool:
-        """Give such a client to the redirector, so that the core never sees its run."""
-        redirector = self._host.redirector
-        if redirector is None or redirector.serves(hello):
-            return False
+    def hand_to(self, redirector: Redirector, hello: Hello) -> None:
+        """Give up a client of another shard, so that the core never sees its run."""
         self._ignoring_input = True
         self._host.admission.greeted(self)
         self._host.lost(self, "its run is in another shard")
         redirector.greeted(self, hello)
-        return True
-
-    def _agree(self, hello: Hello, body: bytes) -> bool:
-        """Agree on a protocol version. Returns False if there is none in common."""
-        oldest, newest = codec.announced(hello, body)
-        found = codec.SUPPORTED.agree(oldest, newest)
-        if found is None:
-            client = f" ({hello.client})" if hello.client else ""
-            self._no_version(codec.versions(oldest, newest) + client)
-            self._host.lost(self, "no protocol version in common")
-            return False
-        self.codec = found
-        self._host.handle(events.VersionAgreed(self.conn, found.version))
-        return True
-
-    def _no_version(self, theirs: str) -> None:
-        text = (
-            f"the client speaks protocol {theirs}, this server {codec.SUPPORTED} "
-            f"({self._host.core.tables.identity.version})"
-        )
-        self.warn("version_refused", text)
-        self.goodbye(msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
 
     def malformed(self, error: codec.MalformedError) -> None:
         code = ErrorCode.MALFORMED if error.op_known else ErrorCode.UNSUPPORTED
@@ -581,9 +438,9 @@ class Connection(FrameStream):
             self.warn("malformed_request", str(error))
             self._refuse(error.request_id, code, str(error))
         else:
-            self._reject("malformed_request", code, str(error))
+            self.reject("malformed_request", code, str(error))
 
-    def _reject(self, event: str, code: ErrorCode, text: str) -> None:
+    def reject(self, event: str, code: ErrorCode, text: str) -> None:
         """End the connection because of a protocol violation."""
         self.warn(event, text)
         self.goodbye(msg.Goodbye(code=code, message=text))

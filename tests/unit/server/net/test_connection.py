@@ -1,7 +1,9 @@
 """Hello, challenge and proof on real sockets."""
 
+import gc
 import math
 import socket
+import weakref
 from unittest.mock import Mock
 
 import msgspec
@@ -306,7 +308,7 @@ async def prove_in_a_place(rig: Rig, hello: msg.HelloNode, token: Token) -> None
     *_, connection = rig.server._connections.values()
     rig.server.admission.opened(connection, "host", 0.0, connection.abort)
     peer.send(prove(body, challenge, token)[0])
-    await until(lambda: connection._challenge is None)
+    await until(lambda: connection._greeting._challenge is None)
 
 
 async def test_a_stranger_cannot_repeat_a_large_hello(rig: Rig) -> None:
@@ -393,3 +395,17 @@ async def test_a_connection_can_be_finished_after_uvloop_has_closed_its_socket(r
     transport.get_extra_info.return_value = Closed()
     connection.finish()
     transport.close.assert_called_once()
+
+
+@pytest.mark.parametrize("welcomed", [False, True])
+async def test_a_closed_connection_is_freed_without_the_garbage_collector(
+    rig: Rig, welcomed: bool
+) -> None:
+    peer = (await enter(rig, msg.Welcome) if welcomed else await begin(rig))[0]
+    (connection,) = map(weakref.ref, rig.server._connections.values())
+    gc.disable()
+    try:
+        peer.writer.close()
+        await until(lambda: connection() is None)
+    finally:
+        gc.enable()
