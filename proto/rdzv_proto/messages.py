@@ -484,6 +484,8 @@ class Welcome(Reply, frozen=True, kw_only=True):
     """The shard that this server leads. It knows nothing about the runs of other shards."""
     shards: Shards = 1
     """The number of shards in its cluster."""
+    failover: bool = False
+    """The session is in shared state, so another server can take it over."""
 
 
 class Heartbeat(Request, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ import pytest
 
 from rdzv import Client
 from rdzv.errors import RdzvError
+from tests.kit import etcd
 from tests.kit.cluster import Cluster
 from tests.kit.keys import Keys
 from tests.kit.wait import until
@@ -44,6 +45,29 @@ def test_a_node_follows_a_restart_but_never_an_unrelated_server(cluster: Cluster
         own.start()
         assert client.join().fence.epoch == int(own.ready["epoch"])
         assert not other.runs()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not etcd.installed(), reason="needs etcd (Debian: etcd-server)")
+def test_a_leader_that_returns_with_a_wrong_prefix_takes_no_node_along(cluster: Cluster) -> None:
+    state = cluster.etcd().state()
+    first = cluster.server("--state", state, port=free_port())
+    second = cluster.server("--state", state, port=free_port())
+    with Client(f"{first.endpoint},{second.endpoint}", run="job") as client:
+        generation = client.join()
+        second.stop()
+        first.stop()
+        stray = cluster.server("--state", f"{state}-typo", port=first.port)
+        session = client._engine.session
+        until(
+            lambda: generation.ended or "shares no state" in session.reconnect.remark,
+            PATIENCE_S,
+            "it meets the other state",
+        )
+        second.start()
+        generation.kv.set("still", b"here")
+        assert not generation.ended
+        assert not stray.runs()
 
 
 def test_the_http_port_is_named_as_such(cluster: Cluster) -> None:

@@ -69,6 +69,12 @@ frozen leader would lose its session at the successor. A long lease does not str
 than the usual timeout.
 """
 
+OTHER_STATE_S = 30.0
+"""A client of a cluster avoids other state this long, even at its own server's address. That server
+may have restarted with a wrong `--state`, while another one takes over the job. An election takes
+6 s, or 21 s with the longest `--leader-lease` that the manual advises.
+"""
+
 
 def hello_s(lease_s: float, *, suspect: bool, put_off: bool = False) -> float:
     if put_off:
@@ -91,6 +97,8 @@ class Reconnect:
         self._excused_s = 0.0
         """The part of this absence in which no server could lead, or this process was stopped."""
         self._redirected_at = -REDIRECT_S + now
+        self._has_failover = False
+        self._avoids_until: float | None = None
         self.servers = 1
         """The number of endpoints that the attempts go through."""
         self.round_trip = RoundTrip()
@@ -167,6 +175,12 @@ class Reconnect:
         if goodbye.leaderless and has_session:
             self._excused_s = math.ceil(now - self.away_since)
 
+    def avoids_other_state(self, now: float) -> bool:
+        """Note a server with other state. Return True while ours may still get a new leader."""
+        if self._avoids_until is None:  # The state may really be lost, so leave time to return.
+            self._avoids_until = now + min(OTHER_STATE_S, (self.give_up_at - now) / 2)
+        return self._has_failover and now < self._avoids_until
+
     def excuse_stop(self, now: float) -> None:
         """The server may have been back for long while this process could not try."""
         if self._had_contact and (late_s := now - self.warn_at) > STOPPED_S:
@@ -190,8 +204,9 @@ class Reconnect:
     def explain(self, last_error: str) -> str:
         return last_error if self.remark in last_error else f"{last_error}; {self.remark}"
 
-    def welcomed(self, lease_s: float = math.inf) -> None:
+    def welcomed(self, lease_s: float = math.inf, *, failover: bool = False) -> None:
         self._had_contact, self.remark, self._lease_s = True, "", lease_s
+        self._has_failover, self._avoids_until = failover, None
         self._excused_s = 0.0
         self._failures = 0
 

@@ -442,9 +442,10 @@ class ClientSession:
         return isinstance(reply, msg.Error) and reply.code == ErrorCode.UNKNOWN_EPOCH
 
     def _hello_answered(self, now: float, reply: msg.AnyReply) -> None:
-        if not self._same_cluster and self._other_epoch(reply):
+        plan = self.reconnect
+        if self._other_epoch(reply) and (not self._same_cluster or plan.avoids_other_state(now)):
             # Our server may still be running the job. Joining here would start a second world.
-            self.last_error = self.reconnect.remark = (
+            self.last_error = plan.remark = (
                 f"another server of {self.where} answers, but shares no state with the one that "
                 "this client used before; list only servers with the same --state etcd://"
             )
@@ -485,7 +486,7 @@ class ClientSession:
         self.state = SessionState.CONNECTED
         self.wire.welcomed()
         away_s = 0.0 if before is None else now - self.reconnect.away_since
-        self.reconnect.welcomed(self.lease_s)
+        self.reconnect.welcomed(self.lease_s, failover=welcome.failover)
         self._events.append(StateChanged(SessionState.CONNECTED, welcome.server, away_s))
         if welcome.view is not None:
             self._note(self.cache.catch_up(welcome.view))

@@ -444,6 +444,7 @@ def _welcome(tables: Tables, session: Session, resume: Resume | None, resumed: b
         lease_ms=round(session.lease_s * 1000),
         observed_host=session.peer_host,
         view=None if run is None else view_of(run, session),
+        failover=bool(tables.settings.leader),
     )
 
 

@@ -349,3 +349,45 @@ def test_a_silent_server_counts_as_away_whatever_the_lease(lease_s: int) -> None
     driver.drop()
     driver.welcome(resumed=True)
     assert not driver.session.away_s(driver.now + 1)
+
+
+OTHER_STATE = msg.Error(code=ErrorCode.UNKNOWN_EPOCH, message="it has lost its state")
+
+
+def lose_server(*, failover: bool) -> Driver:
+    driver = Driver()
+    driver.welcome(failover=failover)
+    driver.receive(driver.ask(), joined(FENCE))
+    driver.drop()
+    return driver
+
+
+def avoids(driver: Driver, reply: msg.AnyReply = OTHER_STATE) -> bool:
+    driver.answer_hello(reply)
+    if avoided := driver.wants_disconnect():
+        driver.hang_up()
+    assert (driver.session.cache.view.ended is None) == avoided
+    return avoided
+
+
+def test_a_client_without_failover_accepts_other_state_at_once() -> None:
+    assert not avoids(lose_server(failover=False))
+
+
+def test_a_client_with_failover_waits_for_its_own_state_in_each_outage() -> None:
+    driver = lose_server(failover=True)
+    for _ in range(3):
+        assert avoids(driver)
+        driver.advance(10)
+        assert avoids(driver, msg.Welcome(server="stray", instance="i2", epoch=8))
+        driver.welcome(resumed=True, failover=True)
+        driver.drop()
+
+
+@pytest.mark.parametrize("outage_s", [0, 20])
+def test_a_client_with_failover_accepts_other_state_before_it_would_give_up(outage_s: int) -> None:
+    driver = lose_server(failover=True)
+    driver.advance(outage_s)
+    assert avoids(driver)
+    driver.advance((driver.session.reconnect.give_up_at - driver.now) / 2)
+    assert not avoids(driver)
