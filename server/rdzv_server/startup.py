@@ -45,6 +45,12 @@ class AccessError(Exception):
     """A token file or certificate is unusable at startup."""
 
 
+def _warn_of_revocations(loaded: ServerTls) -> None:
+    if loaded.context.cert_store_stats()["crl"]:
+        text = "revoked certificates still get in; replace their CA, or use tokens too"
+        log.event("revocation_list_ignored", "warning", file=str(loaded.client_ca), text=text)
+
+
 class ServerAccess:
     """The credentials that the configuration names.
 
@@ -74,12 +80,18 @@ class ServerAccess:
             if config.tls_cert:
                 key, ca = (Path(p) if p else None for p in (config.tls_key, config.tls_client_ca))
                 self.tls = ServerTls(Path(config.tls_cert), key, ca)
-                self._files.append(Reloadable("certificate", self.tls.paths, self.tls.reload))
+                self._files.append(Reloadable("certificate", self.tls.paths, self._reload_tls))
+                _warn_of_revocations(self.tls)
                 if tls.now() < self.tls.context.chain[0].valid_from:
                     text = "it is not valid yet, so clients will refuse it; check it and the clock"
                     log.event("certificate_not_valid_yet", "error", file=config.tls_cert, text=text)
         except ValueError as error:
             raise AccessError(str(error)) from None
+
+    def _reload_tls(self) -> None:
+        assert self.tls is not None
+        self.tls.reload()
+        _warn_of_revocations(self.tls)
 
     def expiries(self) -> dict[str, float]:
         """Return when each certificate in use expires, by the name of its flag."""

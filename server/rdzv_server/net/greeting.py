@@ -30,6 +30,8 @@ lost. New connections share their time, so more frames would delay members that 
 UNPROVED_FRAMES_MAX = 2
 """If tokens are required, the second frame must be the proof. A flood would cost more otherwise."""
 
+_NO_TOKENS = "this server runs without --token-file"
+
 
 class Entrance(Protocol):
     """The part of the server that a greeting uses."""
@@ -120,6 +122,8 @@ class Greeting:
 
     def _hello(self, request_id: int, hello: Hello, body: bytes) -> None:
         server, caller = self._server, self._caller
+        if hello.ticket and server.gate is None:
+            caller.warn("auth_failed", f"a client has a token, but {_NO_TOKENS}")
         if self._challenge is not None:
             text = "a second hello arrived in place of the proof"
             caller.reject("malformed_request", ErrorCode.MALFORMED, text)
@@ -131,7 +135,7 @@ class Greeting:
             self._answer(request_id, self._challenge.message())
         elif hello.ticket and server.core.tables.settings.leader:
             # A client with a token will hang up. A leader that heard it would never step down.
-            self._auth_failed(hello, "this server runs without --token-file")
+            self._auth_failed(hello, _NO_TOKENS)
             self._answer(request_id, NO_PROOF)
             caller.finish()
         else:

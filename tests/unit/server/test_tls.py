@@ -15,6 +15,7 @@ from unittest.mock import Mock
 import pytest
 import trustme
 from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -22,7 +23,9 @@ from rdzv.credentials import Credentials
 from rdzv.engine import tls as client_tls
 from rdzv_proto.framing import PREAMBLE
 from rdzv_server import tls
+from rdzv_server.config import Config
 from rdzv_server.reload import Reloadable, Reloader
+from rdzv_server.startup import ServerAccess
 from rdzv_server.tls import ServerTls
 from tests.kit.processes import execute
 
@@ -164,6 +167,24 @@ def test_a_client_ca_that_is_cut_short_is_named_in_plain_words(files: Files) -> 
     (ca := files.ca_path).write_bytes(ca.read_bytes()[:200])
     with pytest.raises(ValueError, match="the expected PEM data is missing"):
         ServerTls(files.write("s.pem", files.ca.issue_cert("server")), None, ca)
+
+
+def test_a_revocation_list_is_not_ignored_in_silence(
+    files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv_server.log.event", event := Mock())
+    cert, ca = files.write("s.pem", files.ca.issue_cert("s")), files.ca_path
+    config = Config(tls_cert=str(cert), tls_client_ca=str(ca))
+    running = ServerAccess(config)
+    event.assert_not_called()
+    today = datetime.datetime.now(datetime.UTC)
+    revoked = x509.CertificateRevocationListBuilder(x509.Name([]), today, today)
+    signed = revoked.sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
+    ca.write_bytes(ca.read_bytes() + signed.public_bytes(serialization.Encoding.PEM))
+    running.reloader().reload_all()
+    ServerAccess(config)
+    logged = [call.args[0] for call in event.call_args_list]
+    assert logged == ["revocation_list_ignored", "reloaded", "revocation_list_ignored"]
 
 
 def test_t4_a_connection_keeps_its_digest_after_a_reload(files: Files) -> None:

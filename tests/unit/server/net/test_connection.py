@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from rdzv.session.auth import Prover
 from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import EVERYTHING, Grant, Scope, Token
@@ -76,6 +77,17 @@ async def test_t2_a_wrong_token_is_refused_and_logged_with_its_peer(
     assert await peer.next() is None
     (line,) = logged["auth_failed"]
     assert str(line["peer"]).startswith("127.0.0.1:")
+
+
+async def test_a_server_without_tokens_logs_a_client_that_has_one(
+    serve: Serve, logged: Logged
+) -> None:
+    rig = await serve()
+    await begin(rig)
+    assert not logged["auth_failed"]
+    await begin(rig, hello_of("m", ticket=Prover(MASTER).ticket()))
+    (line,) = logged["auth_failed"]
+    assert "runs without --token-file" in str(line["reason"])
 
 
 async def test_t19_unknown_keys_and_wrong_secrets_look_the_same(rig: Rig) -> None:
