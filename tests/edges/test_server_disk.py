@@ -143,7 +143,6 @@ def test_the_server_starts_on_a_full_disk_and_goes_on_when_there_is_room(
             server.stop()
         else:
             server.kill()
-            next(disk.glob("*-shm")).unlink()  # As if another writer had taken its space.
     with pytest.raises(OSError, match="No space left"):
         (disk / "filler").write_bytes(bytes(4 << 20))
     server = cluster.server(*flags, "--http-port", "0", prefix=prefix)

@@ -20,7 +20,7 @@ _CHUNK = 1 << 20
 _PID_BYTES_MAX = 20
 
 _ROOM_BYTES = 256 << 10
-"""A disk without this much room is full. SQLite's shared memory and an empty log need far less."""
+"""A disk without this much room is full. An empty log needs far less."""
 
 REPAIR = "restore a backup into an empty folder, or run `rdzv-server --repair`"
 

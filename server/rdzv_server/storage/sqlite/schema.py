@@ -155,6 +155,20 @@ def connect(
     return connection
 
 
+def connect_alone(path: str, *, writing: bool) -> sqlite3.Connection:
+    """Open the live database, and lock other programs out until all its connections have closed.
+
+    The index of the write-ahead log then stays in memory. Otherwise it is a mapped file, and a full
+    or failing disk would kill the process with SIGBUS. That lock needs a writable descriptor, so
+    a reader is kept from writing in other ways.
+    """
+    connection = connect(path, writing=True, options="&vfs=unix-excl")
+    if not writing:
+        connection.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
+        connection.execute("PRAGMA query_only = ON")
+    return connection
+
+
 def connect_immutable(path: str) -> sqlite3.Connection:
     """Read a file that has no write-ahead log and that no program is changing."""
     return connect(path, writing=False, options="&immutable=1")
@@ -164,9 +178,9 @@ def connect_immutable(path: str) -> sqlite3.Connection:
 def connect_without_room(paths: Files) -> sqlite3.Connection:
     """Open a read-only connection that needs no disk space.
 
-    A normal connection creates a 32 KiB index of the write-ahead log. This one keeps the index in
-    memory and takes no locks, so the caller must hold the database's lock. Closing it deletes a log
-    without a valid commit, so use it inside `files.keeping`.
+    A normal connection may have to create the write-ahead log. This one creates nothing and takes
+    no locks, so the caller must hold the database's lock. Closing it deletes a log without a valid
+    commit, so use it inside `files.keeping`.
     """
     if files.looks_empty(paths.database) or files.looks_empty(paths.wal):
         return connect_immutable(paths.database)

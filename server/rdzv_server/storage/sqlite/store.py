@@ -62,7 +62,7 @@ class Database:
                 self._reader = (
                     schema.connect_without_room(paths)
                     if full
-                    else schema.connect(paths.database, writing=False)
+                    else schema.connect_alone(paths.database, writing=False)
                 )
                 self.version = schema.read_version(self._reader)
         except BaseException:
@@ -86,7 +86,7 @@ class Database:
     def start_writing(self, meta: Meta) -> None:
         """Prepare for commits, if the database is still as it was verified."""
         with self._translating("open it for writing"):
-            self._writer = schema.connect(self._files.database, writing=True)
+            self._writer = schema.connect_alone(self._files.database, writing=True)
             self._writer.execute("PRAGMA synchronous = FULL")
             # The store runs checkpoints itself, between commits.
             self._writer.execute("PRAGMA wal_autocheckpoint = 0")

@@ -5,6 +5,7 @@ import resource
 import shutil
 import sqlite3
 import stat
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import closing
@@ -20,6 +21,7 @@ from rdzv_server.storage.sqlite import store as sqlite
 from rdzv_server.storage.sqlite.integrity import AckedFile
 from rdzv_server.storage.sqlite.schema import Schema
 from rdzv_server.storage.sqlite.store import Database, SqliteStore
+from tests.kit.processes import execute
 from tests.unit.server.storage.kit import NAME, crashed, flip, held, opened
 
 
@@ -53,6 +55,22 @@ def test_s26_committed_records_survive_a_restart(store: SqliteStore) -> None:
     store.commit({b"a": b"1", b"b": b"", b"\0": b"\xff" * 5000})
     store.commit({b"a": b"2", b"b": None, b"nothing": None})
     assert reopened(store) == {b"a": b"2", b"\0": b"\xff" * 5000}
+
+
+def test_no_file_is_mapped_so_a_failing_disk_raises_no_signal(store: SqliteStore) -> None:
+    store.commit({b"a": b"1"})
+    assert str(store._files.directory) not in Path("/proc/self/maps").read_text()
+
+
+def test_another_program_cannot_open_the_live_database(store: SqliteStore) -> None:
+    """It would keep its own index of the log, and could delete the log when it closes."""
+    program = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('VACUUM')"
+    store.commit({b"a": b"1"})
+    assert store._database is not None
+    assert store._database._snapshotter is not None
+    store._database._snapshotter.take()  # To close any descriptor of the file would drop the lock.
+    done = execute(sys.executable, "-c", program, store._files.database)
+    assert "database is locked" in done.stderr
 
 
 def test_large_values_and_many_changes_are_accepted(store: SqliteStore) -> None:
@@ -144,7 +162,7 @@ def test_t20_all_files_are_closed_to_others_whatever_the_umask(tmp_path: Path) -
     finally:
         os.umask(before)
     store.close()
-    assert modes == dict.fromkeys([NAME, *(f"{NAME}-{x}" for x in ("wal", "shm", "acked", "lock"))], 0o600)  # fmt: skip
+    assert modes == dict.fromkeys([NAME, *(f"{NAME}-{x}" for x in ("wal", "acked", "lock"))], 0o600)  # fmt: skip
     assert stat.S_IMODE((tmp_path / "data").stat().st_mode) == 0o700
 
 
