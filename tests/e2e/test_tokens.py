@@ -21,7 +21,7 @@ from tests.kit.agents import in_world
 from tests.kit.cluster import Cluster
 from tests.kit.keys import Keys
 from tests.kit.processes import execute
-from tests.kit.server import Server, refusal
+from tests.kit.server import RDZV, Server, refusal
 from tests.kit.wait import TIMEOUT_S
 
 
@@ -93,6 +93,16 @@ def test_t3_a_run_token_opens_only_its_run(cluster: Cluster, guarded: Guarded) -
     forged = keys.file(Token(Grant(Scope.JOIN, "theirs"), secret, guarded.master.key))
     outsider = cluster.node(server, "theirs", token_file=str(forged))
     assert outsider.wait_for("refused")["error"] == "Unauthenticated"
+
+
+def test_a_drain_does_not_choose_among_the_tokens_of_several_runs(cluster: Cluster) -> None:
+    keys = Keys(cluster.folder)
+    master, _ = keys.master()
+    file, other = (keys.of_run(master, run, Scope.ADMIN) for run in ("llama", "bert"))
+    file.write_text(file.read_text() + other.read_text())
+    done = execute(*RDZV, "--token-file", str(file), "drain", "gpu-03", "--yes")
+    assert done.returncode == 2
+    assert "choose one with --run" in done.stderr
 
 
 def test_token_new_makes_a_master_token_and_a_run_token(cluster: Cluster) -> None:

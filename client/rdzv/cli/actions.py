@@ -98,6 +98,17 @@ def _need_terminal() -> None:
         raise click.UsageError("this changes a run, and there is no terminal; confirm with --yes")
 
 
+def _need_one_token(target: Target) -> None:
+    """A search uses one token, and would miss the runs of the others."""
+    grants = (token.grant for token in target.credentials.tokens())
+    runs = {grant.run for grant in grants if grant.scope.includes(Scope.ADMIN)}
+    if len(runs) > 1 and "" not in runs:
+        raise click.UsageError(
+            f"the token file has separate tokens for {len(runs)} runs; "
+            "choose one with --run, or use a token for all runs"
+        )
+
+
 def _in_each_run(
     target: Target, run: str | None, ask: msg.Drain | msg.Undrain, *, yes: bool
 ) -> None:
@@ -108,6 +119,8 @@ def _in_each_run(
         options.checked(run, "run id")
     if not yes:
         _need_terminal()
+    if run is None:
+        _need_one_token(target)
     found, unclear = ({run: ask.nodes}, []) if run else _find(target, ask.nodes)
     for sentence in unclear:
         say(sentence, err=True)

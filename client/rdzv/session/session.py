@@ -196,7 +196,7 @@ class ClientSession:
         if not (self._hello_failed or self._server_was_busy):  # Their errors are more useful.
             self.last_error = (
                 f"{self.where} accepted the connection but does not answer: is it rdzv? "
-                "A standby is also silent during a failover"
+                "A server is also silent during a failover, or when its disk has just failed"
             )
         self._send_hello(now)
 

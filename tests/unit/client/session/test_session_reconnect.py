@@ -224,7 +224,7 @@ def test_a_silent_peer_gets_a_hint(driver: Driver) -> None:
     driver.connect()
     assert driver.session.last_error == (
         "host:29500 accepted the connection but does not answer: is it rdzv? "
-        "A standby is also silent during a failover"
+        "A server is also silent during a failover, or when its disk has just failed"
     )
 
 
