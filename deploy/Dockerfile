@@ -59,7 +59,7 @@ STOPSIGNAL SIGTERM
 # hadolint ignore=DL3025
 HEALTHCHECK --interval=10s --timeout=5s --start-period=5s --retries=3 \
     CMD rdzv --timeout 2 --server "[${RDZV_HOST:-127.0.0.1}]:${RDZV_PORT:-29500}" status \
-        >/dev/null || exit 1
+        --server-only >/dev/null || exit 1
 ENTRYPOINT ["rdzv-server"]
 
 ARG BASE_IMAGE

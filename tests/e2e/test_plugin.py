@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from rdzv import Client
 from rdzv_proto import PROTOCOL_VERSION
 from tests.kit.cluster import Cluster
 from tests.kit.peer import Peer
@@ -138,6 +139,19 @@ def test_b43e_status_answers_or_fails_within_seconds(cluster: Cluster) -> None:
         assert word in done.stderr
         assert endpoint in done.stderr
         assert "Traceback" not in done.stderr
+
+
+def test_the_status_of_the_server_alone_names_no_run(cluster: Cluster) -> None:
+    server = cluster.server()
+    with Client(server.endpoint, run="llama") as client:
+        client.join()
+        text, _ = status(server.endpoint, "--server-only")
+        data, _ = status(server.endpoint, "--server-only", "-o", "json")
+    assert (text.returncode, "llama" in text.stdout) == (0, False)
+    assert server.endpoint in text.stdout
+    document = json.loads(data.stdout)
+    assert (document["server"]["runs"], document["runs"]) == (1, [])
+    assert status(server.endpoint, "llama", "--server-only")[0].returncode == 2
 
 
 def test_status_as_json_has_every_key(cluster: Cluster) -> None:

@@ -83,7 +83,7 @@ def as_json(data: object) -> str:
         return found[0] if is_utf8 and found[0].isprintable() else json.dumps(found[0])[1:-1]
 
     text = msgspec.json.format(msgspec.json.encode(data), indent=2).decode()
-    return re.sub(r"[^\n -~]", escape, text)
+    return re.sub(r"[^\n -~]+", escape, text)
 
 
 def problems(status: msg.ServerStatus) -> list[str]:

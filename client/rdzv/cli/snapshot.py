@@ -77,6 +77,11 @@ def problems(taken: StatusSnapshot) -> list[str]:
     return lines
 
 
+def take_server(admin: Admin) -> StatusSnapshot:
+    """Ask about the server alone."""
+    return StatusSnapshot(endpoint.show(admin.endpoints), *admin.status(), admin.protocol, [])
+
+
 def take(
     admin: Admin, run: str = "", *, everything: bool = False, deep: bool = False
 ) -> StatusSnapshot:
@@ -86,12 +91,12 @@ def take(
         everything: include runs that ended more than a day ago.
         deep: include members and generations. One run always has them.
     """
-    server, round_trip_s = admin.status()
+    taken = take_server(admin)
     past_ms = limits.DURATION_MS_MAX if run or everything else verdict.FAILED_MS
     try:
         runs = [RunSnapshot(*row) for row in verdict.by_trouble(admin.runs(run, past_ms))]
     except UnknownRun as error:
-        if refused := [verdict.refusal(row).text for row in server.refused if row.run == run]:
+        if refused := [verdict.refusal(row).text for row in taken.server.refused if row.run == run]:
             raise UnknownRun(
                 f"{error.message}, but it refused {refused[0]}", "Read that node's log."
             ) from None
@@ -104,9 +109,7 @@ def take(
             one.verdict.facts += _facts(one)
     if not run:
         _flag_interfaces(admin, runs)
-    return StatusSnapshot(
-        endpoint.show(admin.endpoints), server, round_trip_s, admin.protocol, runs
-    )
+    return msgspec.structs.replace(taken, runs=runs)
 
 
 def _flag_interfaces(admin: Admin, runs: list[RunSnapshot]) -> None:

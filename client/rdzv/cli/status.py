@@ -30,9 +30,14 @@ CAUSE_CHARS_MAX = 100
 @click.option(
     "--nodes", is_flag=True, help=f"List the nodes of RUN, even if it has more than {NODES_MAX}."
 )
+@click.option(
+    "--server-only", is_flag=True, help="Ask about no run. That is quick enough for a health check."
+)
 @output_option
 @click.pass_obj
-def status(target: Target, run: str, everything: bool, nodes: bool, output: str) -> None:
+def status(
+    target: Target, run: str, everything: bool, nodes: bool, server_only: bool, output: str
+) -> None:
     """Show which runs need a look, or explain the state of RUN.
 
     For RUN, this names the nodes that are missing, were refused or hold it up. It ends with the
@@ -40,6 +45,11 @@ def status(target: Target, run: str, everything: bool, nodes: bool, output: str)
     """
     if nodes and not run:
         raise click.UsageError("--nodes needs a RUN")
+    if server_only:
+        if run or everything:
+            raise click.UsageError("--server-only cannot be combined with a RUN or --all")
+        _server_only(target, output)
+        return
     if not run:
         _all_runs(target, output, everything=everything)
         return
@@ -52,6 +62,15 @@ def status(target: Target, run: str, everything: bool, nodes: bool, output: str)
             with contextlib.suppress(UnknownRun):
                 past = admin.history(run)
             say(one_run(taken, past, nodes=nodes, wide=output == "wide"))
+
+
+def _server_only(target: Target, output: str) -> None:
+    with contextlib.closing(target.admin()) as admin:
+        taken = snapshot.take_server(admin)
+    if output == "json":
+        click.echo(show.as_json(snapshot.document(taken)))
+    else:
+        say(_server(taken))
 
 
 def _all_runs(target: Target, output: str, *, everything: bool) -> None:
