@@ -25,7 +25,7 @@ def test_a_newcomer_that_cannot_connect_fails_alone(cluster: Cluster, role: str)
     job.trains([healthy])
     assert healthy.starts == 1
     assert "the world could not start with the new node-1" in healthy.log
-    assert "node-1 restarted its workers" in job.server.rdzv("status", RUN).stdout
+    assert "the workers of node-1 ended" in job.server.rdzv("status", RUN).stdout
     if role == "main":
         assert "Look for a firewall" in newcomer.log
         assert not job.wrong()

@@ -40,7 +40,7 @@ _HEADLINES = {
     Reason.NODE_LEFT.code: "{} left",
     Reason.NODE_DRAINED.code: "{} was drained",
     Reason.NODE_REPLACED.code: "{} was replaced",
-    Reason.WORKERS_RESTARTED.code: "{} restarted its workers",
+    Reason.WORKERS_RESTARTED.code: "the workers of {} ended",
     Reason.REGROUPED.code: "{} asked the nodes to regroup",
 }
 

@@ -67,10 +67,17 @@ class RdzvStore(Store):
     def from_env(cls, **more: Any) -> RdzvStore:
         """Open the keys of the generation in which torchrun started this worker.
 
+        This ends the connections of earlier such stores whose generation is over. An elastic
+        worker would otherwise collect one in each world.
+
         Raises:
             ValueError: the environment is not that of a worker under rdzv.
             RdzvError: the generation has ended, or the server cannot be reached.
         """
+        for old in _alive:
+            if old._worker is not None and old._worker.generation.over:
+                old._worker.close()  # A process group may still call the store itself.
+                old._worker = None
         worker = Client.from_env()
         return cls(worker.generation.kv, worker=worker, **more)
 

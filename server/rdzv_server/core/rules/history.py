@@ -120,7 +120,9 @@ def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     hung_up = session.suspect and session.seen_since_start and not session.cut_off
     refused = (session.suspect and session.locked_out) or certificate_of(tables, session)
     silent = ended.kind == "lost" and not (hung_up or refused)
-    code = (Reason.NODE_SILENT if silent else _DEPARTURES[ended.kind]).code
+    # A node whose restart was refused leaves in good order, but its workers have failed.
+    kind = "failed" if ended.kind == "drained" and member.gave_up and run.failure else ended.kind
+    code = (Reason.NODE_SILENT if silent else _DEPARTURES[kind]).code
     _write(tables, run.id, replace(entry, code=code, noticed_ms=max(0, noticed_ms)))
 
 

@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -282,3 +283,17 @@ def test_the_package_exports_the_store() -> None:
 
 def test_the_lab_refuses_a_get_of_a_missing_key(calls: LabCalls) -> None:
     assert isinstance(calls.node.get("nope"), Error)
+
+
+def test_a_new_store_ends_the_connections_of_past_generations(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    from rdzv.torch.dist_store import RdzvStore
+
+    workers = [Mock(generation=Mock(over=over)) for over in (True, False, False)]
+    monkeypatch.setattr("rdzv.blocking.Client.from_env", iter(workers).__next__)
+    stores = [RdzvStore.from_env() for _ in workers]
+    closed = [worker.close.call_count for worker in workers]
+    for store in stores:
+        store.close()
+    assert closed == [1, 0, 0]

@@ -159,6 +159,21 @@ def test_a_job_that_its_survivors_finish_has_finished(lab: Lab) -> None:
     assert story(lab) == [("start", "Started"), ("end", "Finished")]
 
 
+def test_a_job_has_failed_if_its_last_workers_cannot_restart(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    b.leave("finished")
+    a.join().leave("drained")
+    assert story(lab) == [("start", "Started"), ("end", "NodeFailed")]
+
+
+def test_a_job_is_only_stopped_if_a_node_leaves_and_the_others_cannot_restart(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    a.join()
+    b.leave("drained")
+    a.leave("drained")
+    assert story(lab) == [("start", "Started"), ("end", "NodeLeft")]
+
+
 def test_s40_a_gathering_includes_the_time_without_a_server(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     a.join()
