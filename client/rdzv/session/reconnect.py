@@ -97,6 +97,7 @@ class Reconnect:
         self._excused_s = 0.0
         """The part of this absence in which no server could lead, or this process was stopped."""
         self._redirected_at = -REDIRECT_S + now
+        self._refusals: list[Error] = []
         self._has_failover = False
         self._avoids_until: float | None = None
         self.servers = 1
@@ -181,6 +182,14 @@ class Reconnect:
             self._avoids_until = now + min(OTHER_STATE_S, (self.give_up_at - now) / 2)
         return self._has_failover and now < self._avoids_until
 
+    def all_refused(self, refusal: Error) -> bool:
+        """Note that a server has refused a new client. Return True once each has had its turn.
+
+        One standby may have an old token file, or an old version.
+        """
+        self._refusals.append(refusal)
+        return len(self._refusals) >= self.servers
+
     def excuse_stop(self, now: float) -> None:
         """The server may have been back for long while this process could not try."""
         if self._had_contact and (late_s := now - self.warn_at) > STOPPED_S:
@@ -193,6 +202,8 @@ class Reconnect:
         self.warn_at = now + WARN_S
 
     def timeout_error(self, now: float, where: str, last_error: str) -> Error:
+        if self._refusals and not self._had_contact:
+            return self._refusals[-1]
         contact = "lost contact with" if self._had_contact else "cannot reach"
         text = (
             f"{contact} rdzv-server at {where} for {now - self.away_since:.1f} s (limit "

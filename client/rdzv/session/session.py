@@ -391,12 +391,12 @@ class ClientSession:
     def _unproved(self, refusal: msg.Error, reason: str) -> None:
         """Treat an unauthenticated refusal as a closed connection, since it could be forged.
 
-        A client that never had a session gives up, because its token or version is probably wrong.
+        A client that never had a session soon gives up, as its token or version is probably wrong.
         """
         self.last_error = reason
         self.wants_disconnect = True
         first = self.welcome is None and refusal.code in UNPROVABLE
-        if first or not self._prover.required:
+        if not self._prover.required or (first and self.reconnect.all_refused(refusal)):
             self._over(refusal)
 
     def _answered(self, now: float, request_id: int, reply: msg.AnyReply) -> None:

@@ -140,6 +140,27 @@ def test_a_refused_proof_is_final(guarded: Guarded) -> None:
     assert refusal(guarded).message == "unknown key"
 
 
+@pytest.mark.parametrize("other", ["accepts", "refuses", "is silent"])
+def test_a_refused_proof_leaves_the_other_server_its_turn(guarded: Guarded, other: str) -> None:
+    def refuse() -> None:
+        error = msg.Error(code=ErrorCode.UNAUTHENTICATED, message="unknown key")
+        guarded.receive(guarded.open()[0], error)
+
+    guarded.session.reconnect.servers = 2
+    refuse()
+    guarded.hang_up()
+    assert not guarded.session.over
+    if other == "accepts":
+        guarded.authenticate()
+        return
+    if other == "refuses":
+        refuse()
+    else:
+        guarded.connect()
+        guarded.advance(guarded.session.reconnect.timeout_s)
+    assert refusal(guarded).message == "unknown key"
+
+
 @pytest.mark.parametrize("code", [ErrorCode.SERVER_BUSY, ErrorCode.SHUTTING_DOWN])
 def test_a_busy_server_is_retried(guarded: Guarded, code: ErrorCode) -> None:
     request_id, _ = guarded.open()
