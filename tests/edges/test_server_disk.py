@@ -146,6 +146,7 @@ def test_the_server_starts_on_a_full_disk_and_goes_on_when_there_is_room(
     with pytest.raises(OSError, match="No space left"):
         (disk / "filler").write_bytes(bytes(4 << 20))
     server = cluster.server(*flags, "--http-port", "0", prefix=prefix)
+    until(lambda: "make room" in page(server, "/readyz"), PATIENCE_S, "it says so unasked")
     check_outage(server, "make room", (disk / "filler").unlink)
     if before != "never started":
         with Client(server.endpoint, run="kept") as client:

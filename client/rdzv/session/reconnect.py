@@ -70,8 +70,8 @@ than the usual timeout.
 """
 
 OTHER_STATE_S = 30.0
-"""A client of a cluster avoids other state this long, even at its own server's address. That server
-may have restarted with a wrong `--state`, while another one takes over the job. An election takes
+"""A client of several servers avoids other state this long, even at its own server's address. That
+one may have restarted with a wrong `--state`, while another takes over the job. An election takes
 6 s, or 21 s with the longest `--leader-lease` that the manual advises.
 """
 
@@ -176,11 +176,17 @@ class Reconnect:
         if goodbye.leaderless and has_session:
             self._excused_s = math.ceil(now - self.away_since)
 
-    def avoids_other_state(self, now: float) -> bool:
-        """Note a server with other state. Return True while ours may still get a new leader."""
+    def avoids_other_state(self, now: float, *, same_cluster: bool) -> bool:
+        """Note a server with other state. Return True while ours may be at another address.
+
+        A new worker knows its agent's epoch, but not yet if that server has failover.
+        """
+        if self._had_contact and not same_cluster:
+            return True
         if self._avoids_until is None:  # The state may really be lost, so leave time to return.
             self._avoids_until = now + min(OTHER_STATE_S, (self.give_up_at - now) / 2)
-        return self._has_failover and now < self._avoids_until
+        may_move = self.servers > 1 and (self._has_failover or not self._had_contact)
+        return may_move and now < self._avoids_until
 
     def all_refused(self, refusal: Error) -> bool:
         """Note that a server has refused a new client. Return True once each has had its turn.
@@ -189,6 +195,10 @@ class Reconnect:
         """
         self._refusals.append(refusal)
         return len(self._refusals) >= self.servers
+
+    def proved(self) -> None:
+        """A server knows our token. It has only put us off, so the count begins again."""
+        self._refusals.clear()
 
     def excuse_stop(self, now: float) -> None:
         """The server may have been back for long while this process could not try."""

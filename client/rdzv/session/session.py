@@ -381,6 +381,7 @@ class ClientSession:
             return True
         if isinstance(message, msg.Goodbye) or (isinstance(message, msg.Error) and to_hello):
             if prover.accepts(message.proof):
+                self.reconnect.proved()
                 return True
             text = message.message[:QUOTED_CHARS_MAX]
             action = PASS_TLS_THROUGH if TLS_ENDS_EARLY in text else info(message.code).action
@@ -434,20 +435,20 @@ class ClientSession:
                 self._send(request_id, message)
 
     def _other_epoch(self, reply: msg.AnyReply) -> bool:
-        """Return True if the reply to a hello comes from another epoch than the last welcome."""
-        if self.welcome is None:
-            return False
+        """Return True if the reply to a hello comes from another epoch than this client's."""
         if isinstance(reply, msg.Welcome):
-            return reply.epoch != self.welcome.epoch
+            return self.welcome is not None and reply.epoch != self.welcome.epoch
         return isinstance(reply, msg.Error) and reply.code == ErrorCode.UNKNOWN_EPOCH
 
     def _hello_answered(self, now: float, reply: msg.AnyReply) -> None:
         plan = self.reconnect
-        if self._other_epoch(reply) and (not self._same_cluster or plan.avoids_other_state(now)):
+        if self._other_epoch(reply) and plan.avoids_other_state(
+            now, same_cluster=self._same_cluster
+        ):
             # Our server may still be running the job. Joining here would start a second world.
             self.last_error = plan.remark = (
                 f"another server of {self.where} answers, but shares no state with the one that "
-                "this client used before; list only servers with the same --state etcd://"
+                "this client belongs to; list only servers with the same --state etcd://"
             )
             self.wants_disconnect = True
             return

@@ -71,7 +71,7 @@ def translate(error: sqlite3.Error | OSError, path: str, doing: str) -> StorageE
     else:
         cause = _of_sqlite(error)
         why = str(error)
-    if (cause == "io" or "unable to open" in why) and _no_room(path):
+    if (cause == "io" or "unable to open" in why) and no_room(path):
         cause = "full"
     is_read_only = isinstance(error, OSError) and error.errno == errno.EROFS
     advice = _READ_ONLY if is_read_only else _ADVICE[cause]
@@ -92,7 +92,7 @@ def _of_sqlite(error: sqlite3.Error) -> Cause:
     return _CODES.get(getattr(error, "sqlite_errorcode", 0) & 0xFF, "corrupt")
 
 
-def _no_room(path: str) -> bool:
+def no_room(path: str) -> bool:
     """SQLite reports a lack of blocks or inodes as an I/O error, or as a file it cannot open.
 
     Only a try shows it for certain. A full XFS still counts free blocks, and so does a quota.

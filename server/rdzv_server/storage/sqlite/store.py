@@ -249,6 +249,7 @@ class SqliteStore:
             )
         try:
             records = self._open()
+            self.full = files.no_room(self._files.database)  # Opening needs no space.
         except StorageError as error:
             if error.cause != "full":
                 raise

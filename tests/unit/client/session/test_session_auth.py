@@ -161,6 +161,16 @@ def test_a_refused_proof_leaves_the_other_server_its_turn(guarded: Guarded, othe
     assert refusal(guarded).message == "unknown key"
 
 
+def test_refusals_are_not_final_while_another_server_knows_the_token(guarded: Guarded) -> None:
+    guarded.session.reconnect.servers = 2
+    for code in [ErrorCode.UNAUTHENTICATED, ErrorCode.SERVER_BUSY] * 3:
+        request_id, answer = guarded.open()
+        proof = guarded.proof(answer) if code == ErrorCode.SERVER_BUSY else None
+        guarded.receive(request_id, msg.Error(code=code, message="no", proof=proof))
+        guarded.hang_up()
+    guarded.authenticate()
+
+
 @pytest.mark.parametrize("code", [ErrorCode.SERVER_BUSY, ErrorCode.SHUTTING_DOWN])
 def test_a_busy_server_is_retried(guarded: Guarded, code: ErrorCode) -> None:
     request_id, _ = guarded.open()

@@ -354,8 +354,9 @@ def test_a_silent_server_counts_as_away_whatever_the_lease(lease_s: int) -> None
 OTHER_STATE = msg.Error(code=ErrorCode.UNKNOWN_EPOCH, message="it has lost its state")
 
 
-def lose_server(*, failover: bool) -> Driver:
+def lose_server(*, failover: bool, servers: int = 2) -> Driver:
     driver = Driver()
+    driver.session.reconnect.servers = servers
     driver.welcome(failover=failover)
     driver.receive(driver.ask(), joined(FENCE))
     driver.drop()
@@ -370,8 +371,22 @@ def avoids(driver: Driver, reply: msg.AnyReply = OTHER_STATE) -> bool:
     return avoided
 
 
-def test_a_client_without_failover_accepts_other_state_at_once() -> None:
+def test_a_client_without_another_server_accepts_other_state_at_once() -> None:
     assert not avoids(lose_server(failover=False))
+    assert not avoids(lose_server(failover=True, servers=1))
+
+
+@pytest.mark.parametrize("servers", [1, 2])
+def test_a_new_worker_looks_for_its_agents_state_on_the_other_servers(servers: int) -> None:
+    driver = Driver(WORKER)
+    driver.session.reconnect.servers = servers
+    driver.answer_hello(OTHER_STATE)
+    if servers > 1:
+        driver.hang_up()
+        assert not driver.session.over
+        driver.advance(driver.session.reconnect.timeout_s / 2)
+        driver.answer_hello(OTHER_STATE)
+    assert driver.failure() == OTHER_STATE
 
 
 def test_a_client_with_failover_waits_for_its_own_state_in_each_outage() -> None:
