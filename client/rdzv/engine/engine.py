@@ -196,7 +196,7 @@ class Engine:
     @property
     def last_error(self) -> str:
         """The last connection error, escaped for messages."""
-        return visible(self.session.last_error)
+        return visible(self.session.reconnect.explain(self.session.last_error))
 
     def replay_view(self) -> None:
         """Pass the newest view to `on_view`, for a generation that was just created.

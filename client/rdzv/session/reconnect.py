@@ -97,7 +97,9 @@ class Reconnect:
         self._excused_s = 0.0
         """The part of this absence in which no server could lead, or this process was stopped."""
         self._redirected_at = -REDIRECT_S + now
-        self._refusals: list[Error] = []
+        self._refusal: Error | None = None
+        self._refused_at = 0
+        """The first refusal of a new client's token or version, and the failures before it."""
         self._has_failover = False
         self._avoids_until: float | None = None
         self.servers = 1
@@ -193,12 +195,13 @@ class Reconnect:
 
         One standby may have an old token file, or an old version.
         """
-        self._refusals.append(refusal)
-        return len(self._refusals) >= self.servers
+        if self._refusal is None:
+            self._refusal, self._refused_at, self.remark = refusal, self._failures, refusal.message
+        return self._failures + 1 - self._refused_at >= self.servers
 
     def proved(self) -> None:
         """A server knows our token. It has only put us off, so the count begins again."""
-        self._refusals.clear()
+        self._refusal = None
 
     def excuse_stop(self, now: float) -> None:
         """The server may have been back for long while this process could not try."""
@@ -212,8 +215,8 @@ class Reconnect:
         self.warn_at = now + WARN_S
 
     def timeout_error(self, now: float, where: str, last_error: str) -> Error:
-        if self._refusals and not self._had_contact:
-            return self._refusals[-1]
+        if self._refusal is not None and not self._had_contact:
+            return self._refusal
         contact = "lost contact with" if self._had_contact else "cannot reach"
         text = (
             f"{contact} rdzv-server at {where} for {now - self.away_since:.1f} s (limit "

@@ -60,6 +60,7 @@ class RdzvStore(Store):
     ) -> None:
         super().__init__()
         self._kv, self._prefix, self._worker = kv, prefix, worker
+        self._ended = ""
         self.set_timeout(timeout)
         _alive.append(self)
 
@@ -76,7 +77,9 @@ class RdzvStore(Store):
         """
         for old in _alive:
             if old._worker is not None and old._worker.generation.over:
-                old._worker.close()  # A process group may still call the store itself.
+                # A process group may still call the store itself.
+                old._ended = f"its generation has ended: {old._worker.generation.over.reason}"
+                old._worker.close()
                 old._worker = None
         worker = Client.from_env()
         return cls(worker.generation.kv, worker=worker, **more)
@@ -193,6 +196,8 @@ class RdzvStore(Store):
 
     def _do[**P, R](self, action: Callable[P, R], *args: P.args, **more: P.kwargs) -> R:
         """Call `action`, and convert its errors to those of torch's own stores."""
+        if self._ended:
+            raise DistNetworkError(f"this store is out of date, because {self._ended}")
         try:
             return action(*args, **more)
         except (

@@ -105,7 +105,7 @@ class Connection(FrameStream):
         self._is_tool = False
         self._encrypted_bytes = 0
         self._overtaking = Overtaking()
-        self._greeting = Greeting(host, self)
+        self._greeting = Greeting(host)
         self.resumes: msg.Resume | None = None
         """The session from an earlier welcome that its hello names."""
         self._unread = False
@@ -178,7 +178,7 @@ class Connection(FrameStream):
         self._cancel_preamble_timer()
         reason = "connection closed" if exc is None else str(exc)
         log.debug("connection_closed", peer=self.peer, reason=reason)
-        self._greeting.closed()
+        self._greeting.closed(self)
         self._host.disconnected(self, reason)
 
     @property
@@ -387,7 +387,7 @@ class Connection(FrameStream):
         if self._accepted:
             self._host.received(self, request_id, message)
         else:
-            self._greeting.take(request_id, message, body)
+            self._greeting.take(self, request_id, message, body)
 
     def take_postponed(self, request_id: int, message: msg.AnyRequest) -> None:
         self.note_old_input()

@@ -72,10 +72,13 @@ def no_version(theirs: str, core: Coordinator) -> str:
 
 
 class Greeting:
-    """Takes a connection's requests until the core has accepted a hello."""
+    """Takes a connection's requests until the core has accepted a hello.
 
-    def __init__(self, server: Entrance, caller: Caller) -> None:
-        self._server, self._caller = server, caller
+    It does not keep its caller, since a cycle would leave connections to the garbage collector.
+    """
+
+    def __init__(self, server: Entrance) -> None:
+        self._server = server
         self.frames = 0
         self._frames_max = OPENING_FRAMES_MAX if server.gate is None else UNPROVED_FRAMES_MAX
         self._challenge: Challenge | None = None
@@ -98,74 +101,75 @@ class Greeting:
         if len(body) > codec.CHEAP_BYTES_MAX:
             self.frames = OPENING_FRAMES_MAX
 
-    def take(self, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
+    def take(self, caller: Caller, request_id: int, message: msg.AnyRequest, body: bytes) -> None:
         gate, asked = self._server.gate, self._challenge
         if isinstance(message, Hello):
-            self._hello(request_id, message, body)
+            self._hello(caller, request_id, message, body)
         elif isinstance(message, msg.Authenticate) and gate is not None and asked is not None:
             self._challenge = None
-            self._check_proof(request_id, message, gate, asked)
+            self._check_proof(caller, request_id, message, gate, asked)
         else:  # The core refuses it.
-            self._caller.pass_on(request_id, message)
+            caller.pass_on(request_id, message)
 
     def with_proof[Answer: msg.Welcome | msg.Error | msg.Goodbye](self, answer: Answer) -> Answer:
         """Add the server's proof to the answer to a hello, if the client has given its own."""
         proof, self._proof = self._proof, None
         return answer if proof is None else replace(answer, proof=proof)
 
-    def closed(self) -> None:
+    def closed(self, caller: Caller) -> None:
         hello = None if self._challenge is None else self._challenge.hello
         if isinstance(hello, msg.HelloNode) and hello.ticket is None:
-            self._caller.warn("auth_failed", "a node left when it was asked for a token")
-            self._auth_failed(hello, "no token")
-        del self._caller  # In a cycle, a flood's connections would wait for the garbage collector.
+            caller.warn("auth_failed", "a node left when it was asked for a token")
+            self._auth_failed(caller, hello, "no token")
 
-    def _hello(self, request_id: int, hello: Hello, body: bytes) -> None:
-        server, caller = self._server, self._caller
+    def _hello(self, caller: Caller, request_id: int, hello: Hello, body: bytes) -> None:
+        server = self._server
         if hello.ticket and server.gate is None:
             caller.warn("auth_failed", f"a client has a token, but {_NO_TOKENS}")
         if self._challenge is not None:
             text = "a second hello arrived in place of the proof"
             caller.reject("malformed_request", ErrorCode.MALFORMED, text)
-        elif not self._agree(hello, body):
+        elif not self._agree(caller, hello, body):
             return
         elif (gate := server.gate) is not None:
             self._challenge = gate.challenge(hello, body)
             server.admission.advanced(caller, gate.stage(hello), holder(hello.ticket))
-            self._answer(request_id, self._challenge.message())
+            self._answer(caller, request_id, self._challenge.message())
         elif hello.ticket and server.core.tables.settings.leader:
             # A client with a token will hang up. A leader that heard it would never step down.
-            self._auth_failed(hello, _NO_TOKENS)
-            self._answer(request_id, NO_PROOF)
+            self._auth_failed(caller, hello, _NO_TOKENS)
+            self._answer(caller, request_id, NO_PROOF)
             caller.finish()
         else:
             server.admission.advanced(caller, Stage.CREDIBLE)
             if (names := tls.peer_names(caller.ssl_object)) is not None:
                 server.handle(events.Authenticated(caller.conn, EVERYTHING, names))
-            self._enter(request_id, hello)
+            self._enter(caller, request_id, hello)
 
-    def _agree(self, hello: Hello, body: bytes) -> bool:
+    def _agree(self, caller: Caller, hello: Hello, body: bytes) -> bool:
         """Agree on a protocol version. Returns False if there is none in common."""
         oldest, newest = codec.announced(hello, body)
         found = codec.SUPPORTED.agree(oldest, newest)
         if found is None:
             client = f" ({hello.client})" if hello.client else ""
             text = no_version(codec.versions(oldest, newest) + client, self._server.core)
-            self._caller.reject("version_refused", ErrorCode.UNSUPPORTED, text)
+            caller.reject("version_refused", ErrorCode.UNSUPPORTED, text)
             return False
-        self._caller.codec = found
-        self._server.handle(events.VersionAgreed(self._caller.conn, found.version))
+        caller.codec = found
+        self._server.handle(events.VersionAgreed(caller.conn, found.version))
         return True
 
     def _check_proof(
-        self, request_id: int, proof: msg.Authenticate, gate: Gate, asked: Challenge
+        self, caller: Caller, request_id: int, proof: msg.Authenticate, gate: Gate, asked: Challenge
     ) -> None:
-        server, caller = self._server, self._caller
+        server = self._server
         passed = gate.check(asked, proof, tls.own_digest(caller.ssl_object))
         if passed is None:
             error = gate.wrong_proof(asked, proof)
             proxy = error.action == PASS_TLS_THROUGH
-            self._auth_failed(asked.hello, "a proxy ends its TLS" if proxy else "wrong token")
+            self._auth_failed(
+                caller, asked.hello, "a proxy ends its TLS" if proxy else "wrong token"
+            )
             caller.deny(request_id, error)
             return
         self._proof, self._frames_max = passed.proof, OPENING_FRAMES_MAX
@@ -173,11 +177,11 @@ class Greeting:
         server.admission.advanced(caller, Stage.CREDIBLE, holder(proof))
         names = tls.peer_names(caller.ssl_object)
         server.handle(events.Authenticated(caller.conn, passed.grant, names, proof.key.hex()))
-        self._enter(request_id, passed.hello)
+        self._enter(caller, request_id, passed.hello)
 
-    def _enter(self, request_id: int, hello: Hello) -> None:
+    def _enter(self, caller: Caller, request_id: int, hello: Hello) -> None:
         """Pass on the hello of an authenticated client."""
-        caller, redirector = self._caller, self._server.redirector
+        redirector = self._server.redirector
         tls.mark_authenticated(caller.ssl_object)
         if redirector is not None and not redirector.serves(hello):
             caller.hand_to(redirector, hello)
@@ -185,29 +189,29 @@ class Greeting:
             caller.pass_on(request_id, hello)
         else:
             caller.resumes = hello.resume
-            if hello.resume is None and (refusal := self._cannot_store(hello.run)):
-                self._answer(request_id, self.with_proof(refusal))
-            elif self._may_enter(hello.run):
+            if hello.resume is None and (refusal := self._cannot_store(caller, hello.run)):
+                self._answer(caller, request_id, self.with_proof(refusal))
+            elif self._may_enter(caller, hello.run):
                 caller.pass_on_in_time_of(hello.run, request_id, hello)
             else:  # The core refuses it, and the run does not pay for that.
                 caller.pass_on(request_id, hello)
 
-    def _cannot_store(self, run: str) -> msg.Error | None:
+    def _cannot_store(self, caller: Caller, run: str) -> msg.Error | None:
         """Return the refusal for a new session of this run, if its record would have to wait."""
         tables = self._server.core.tables
         if tables.read_only:
             return read_only.refusal(tables.read_only)
-        if not self._server.backlogs.takes_sessions(run) and self._may_enter(run):
+        if not self._server.backlogs.takes_sessions(run) and self._may_enter(caller, run):
             return read_only.writes_too_fast(run)
         return None
 
-    def _may_enter(self, run: str) -> bool:
-        state = self._server.core.tables.connections.get(self._caller.conn)
+    def _may_enter(self, caller: Caller, run: str) -> bool:
+        state = self._server.core.tables.connections.get(caller.conn)
         return state is not None and state.grant.covers(run)
 
-    def _answer(self, request_id: int, message: msg.Welcome | msg.Error) -> None:
-        self._caller.send(self._caller.codec.encode(request_id, message))
+    def _answer(self, caller: Caller, request_id: int, message: msg.Welcome | msg.Error) -> None:
+        caller.send(caller.codec.encode(request_id, message))
 
-    def _auth_failed(self, hello: Hello, reason: str) -> None:
+    def _auth_failed(self, caller: Caller, hello: Hello, reason: str) -> None:
         node = hello if isinstance(hello, msg.HelloNode) else None
-        self._server.handle(events.AuthFailed(node, self._caller.peer_host, reason))
+        self._server.handle(events.AuthFailed(node, caller.peer_host, reason))

@@ -161,6 +161,17 @@ def test_a_refused_proof_leaves_the_other_server_its_turn(guarded: Guarded, othe
     assert refusal(guarded).message == "unknown key"
 
 
+def test_a_dead_server_has_had_its_turn_too(guarded: Guarded) -> None:
+    guarded.session.reconnect.servers = 3
+    error = msg.Error(code=ErrorCode.UNAUTHENTICATED, message="unknown key")
+    guarded.receive(guarded.open()[0], error)
+    guarded.hang_up()
+    for _ in range(2):
+        guarded.fail_attempt("connection refused")
+    guarded.receive(guarded.open()[0], error)
+    assert refusal(guarded).message == "unknown key"
+
+
 def test_refusals_are_not_final_while_another_server_knows_the_token(guarded: Guarded) -> None:
     guarded.session.reconnect.servers = 2
     for code in [ErrorCode.UNAUTHENTICATED, ErrorCode.SERVER_BUSY] * 3:

@@ -290,10 +290,12 @@ def test_a_new_store_ends_the_connections_of_past_generations(
 ) -> None:
     from rdzv.torch.dist_store import RdzvStore
 
-    workers = [Mock(generation=Mock(over=over)) for over in (True, False, False)]
+    workers = [Mock(generation=Mock(over=over)) for over in (Mock(), False, False)]
     monkeypatch.setattr("rdzv.blocking.Client.from_env", iter(workers).__next__)
     stores = [RdzvStore.from_env() for _ in workers]
     closed = [worker.close.call_count for worker in workers]
+    with pytest.raises(RuntimeError, match="its generation has ended"):
+        stores[0].get("key")
     for store in stores:
         store.close()
     assert closed == [1, 0, 0]

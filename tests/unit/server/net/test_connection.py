@@ -409,6 +409,11 @@ async def test_a_connection_can_be_finished_after_uvloop_has_closed_its_socket(r
     transport.close.assert_called_once()
 
 
+async def test_a_connection_that_never_opens_is_freed_at_once(rig: Rig) -> None:
+    connection = weakref.ref(rig.server.protocol())
+    assert connection() is None
+
+
 @pytest.mark.parametrize("welcomed", [False, True])
 async def test_a_closed_connection_is_freed_without_the_garbage_collector(
     rig: Rig, welcomed: bool
