@@ -286,6 +286,8 @@ class ServerTls:
             if self.client_ca is not None:
                 what, path = "client CA", self.client_ca
                 context.load_verify_locations(path)
+                if not context.cert_store_stats()["x509"]:
+                    raise ValueError("it holds no certificate, so no client would get in")
                 context.verify_mode = ssl.CERT_REQUIRED
                 context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # It need not be a root.
                 context.ca_expires_at = certificates.last_expiry(path)

@@ -1,8 +1,11 @@
 """`rdzv doctor` finds real mistakes."""
 
+import shutil
+
 import pytest
 from click.testing import CliRunner
 
+from rdzv import Client
 from rdzv.cli import commands
 from tests.kit import etcd
 from tests.kit.agents import in_world
@@ -23,6 +26,18 @@ def check(flags: str, code: int, *texts: str, run: str = "") -> None:
     assert result.output.count("✗") == bool(code)
     for text in texts:
         assert text in " ".join(result.output.split())
+
+
+def test_two_servers_on_copies_of_one_state_are_found(cluster: Cluster) -> None:
+    data, copy = cluster.folder / "data", cluster.folder / "copy"
+    first = cluster.server("--data-dir", str(data))
+    with Client(first.endpoint, run="job") as client:
+        client.kv.set("epoch", b"is stored now")
+    first.stop()
+    shutil.copytree(data, copy)
+    first.start()
+    second = cluster.server("--data-dir", str(copy))
+    check(f"{first.endpoint},{second.endpoint}", 1, "✗ state", "several servers lead")
 
 
 def test_a_wrong_endpoint_fails_at_its_own_check(cluster: Cluster) -> None:

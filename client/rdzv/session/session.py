@@ -434,15 +434,18 @@ class ClientSession:
             for request_id, message in admitted:
                 self._send(request_id, message)
 
-    def _other_epoch(self, reply: msg.AnyReply) -> bool:
-        """Return True if the reply to a hello comes from another epoch than this client's."""
+    def _other_state(self, reply: msg.AnyReply) -> bool:
+        """Return True if the reply to a hello comes from other state than this client's."""
         if isinstance(reply, msg.Welcome):
             return self.welcome is not None and reply.epoch != self.welcome.epoch
-        return isinstance(reply, msg.Error) and reply.code == ErrorCode.UNKNOWN_EPOCH
+        code = reply.code if isinstance(reply, msg.Error) else None
+        # A server with older state cannot tell that a new worker's epoch is not one of its own.
+        is_unknown_here = code == ErrorCode.UNKNOWN_RUN and self.welcome is None
+        return code == ErrorCode.UNKNOWN_EPOCH or is_unknown_here
 
     def _hello_answered(self, now: float, reply: msg.AnyReply) -> None:
         plan = self.reconnect
-        if self._other_epoch(reply) and plan.avoids_other_state(
+        if self._other_state(reply) and plan.avoids_other_state(
             now, same_cluster=self._same_cluster
         ):
             # Our server may still be running the job. Joining here would start a second world.

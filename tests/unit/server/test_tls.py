@@ -185,6 +185,9 @@ def test_a_revocation_list_is_not_ignored_in_silence(
     ServerAccess(config)
     logged = [call.args[0] for call in event.call_args_list]
     assert logged == ["revocation_list_ignored", "reloaded", "revocation_list_ignored"]
+    ca.write_bytes(signed.public_bytes(serialization.Encoding.PEM))
+    with pytest.raises(ValueError, match="it holds no certificate"):
+        ServerTls(cert, None, ca)
 
 
 def test_t4_a_connection_keeps_its_digest_after_a_reload(files: Files) -> None:

@@ -93,6 +93,10 @@ def _examine(checklist: _Checklist, target: Target, run: str) -> int:
             return code
         if text := epochs.conflict({to: one.welcome.epoch for to, one in admins.items()}):
             checklist.add("All servers", [Finding("state", "failed", text, epochs.ACTION)])
+        elif len({one.welcome.instance for one in admins.values()}) > 1:
+            text = "several servers lead, each on its own copy of the state, so jobs can split"
+            fix = f"If a failover has just happened, try again. {epochs.ACTION}"
+            checklist.add("All servers", [Finding("state", "failed", text, fix)])
         admin = next(iter(admins.values()))
         if admin.welcome.shards > 1 and not run:
             reachable = replace(target, server=endpoint.show(list(admins)))

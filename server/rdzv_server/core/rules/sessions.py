@@ -99,6 +99,8 @@ def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker
     first, fresh = tables.identity.epoch, tables.identity.fresh_epoch
     if not first <= hello.fence.epoch <= max(first, fresh, tables.later_epoch):
         raise _unknown_epoch(tables, hello.fence.epoch)
+    if hello.resume is not None and hello.resume.epoch != first:  # This state may be the older one.
+        raise _unknown_epoch(tables, hello.resume.epoch)
     run = tables.runs.get(hello.run)
     if run is None:
         raise Refused(ErrorCode.UNKNOWN_RUN, f"there is no run {hello.run!r}")

@@ -377,16 +377,19 @@ def test_a_client_without_another_server_accepts_other_state_at_once() -> None:
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_a_new_worker_looks_for_its_agents_state_on_the_other_servers(servers: int) -> None:
-    driver = Driver(WORKER)
+@pytest.mark.parametrize("code", [ErrorCode.UNKNOWN_EPOCH, ErrorCode.UNKNOWN_RUN])
+def test_a_new_worker_looks_for_its_agents_state_on_the_other_servers(
+    servers: int, code: ErrorCode
+) -> None:
+    driver, error = Driver(WORKER), replace(OTHER_STATE, code=code)
     driver.session.reconnect.servers = servers
-    driver.answer_hello(OTHER_STATE)
+    driver.answer_hello(error)
     if servers > 1:
         driver.hang_up()
         assert not driver.session.over
         driver.advance(driver.session.reconnect.timeout_s / 2)
-        driver.answer_hello(OTHER_STATE)
-    assert driver.failure() == OTHER_STATE
+        driver.answer_hello(error)
+    assert driver.failure() == error
 
 
 def test_a_client_with_failover_waits_for_its_own_state_in_each_outage() -> None:

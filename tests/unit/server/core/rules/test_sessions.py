@@ -707,6 +707,13 @@ def test_a_worker_of_an_earlier_epoch_is_refused(lab: Lab) -> None:
     refused(a.worker(token=b"x" * 32, fence=msg.Fence(1, 1))[1], ErrorCode.UNKNOWN_EPOCH)
 
 
+def test_a_worker_that_resumes_in_another_epoch_hears_that_first(lab: Lab) -> None:
+    a, b = lab.world("a", "b")
+    b.leave("drained")
+    proof = msg.Resume(lab.core.tables.identity.epoch + 1, 1, b"x" * 16)
+    refused(a.worker(resume=proof)[1], ErrorCode.UNKNOWN_EPOCH)
+
+
 def test_s28_sessions_outlive_a_storage_failure_by_one_lease(lab: Lab) -> None:
     a, b, c = (lab.node(name, lease_s=2) for name in "abc")
     lab.handle(StorageTrouble("no space"))
