@@ -8,6 +8,11 @@ from typing import Protocol
 GENERATED_SUFFIX = re.compile(r"-\d+-[0-9a-f]{6}")
 """A generated node id is the name, the process id and `auth.node_id_suffix`."""
 
+DOTS_MAX = 8
+"""A name with more dots matches only itself. A pod's full name has five. Without a limit, a run
+could nest a hundred names, and one drain would search its members as often.
+"""
+
 
 class Named(Protocol):
     """Anything that describes a node."""
@@ -24,13 +29,13 @@ def label(node: Named) -> str:
     return node.name if node.node_id.startswith(node.name) else node.node_id
 
 
-def _is_address(host: str) -> bool:
-    return host.rpartition(".")[2].isdigit()
+def _is_indivisible(host: str) -> bool:
+    return host.count(".") > DOTS_MAX or host.rpartition(".")[2].isdigit()
 
 
 def _short_forms(host: str) -> list[str]:
     """Schedulers leave out a DNS domain. An IP address has none."""
-    if _is_address(host):
+    if _is_indivisible(host):
         return [host]
     return [host[:at] for at, letter in enumerate(f"{host}.") if letter == "."]
 
@@ -38,8 +43,10 @@ def _short_forms(host: str) -> list[str]:
 def same_host(host: str, known: Sequence[str]) -> list[str]:
     """Return the names of a sorted list that differ from `host` at most by a DNS domain."""
     shorter = [s for s in _short_forms(host) if bisect_left(known, s) < bisect_right(known, s)]
+    if host.count(".") >= DOTS_MAX:
+        return shorter
     longer = known[bisect_left(known, f"{host}.") : bisect_left(known, f"{host}/")]
-    return shorter + [name for name in longer if not _is_address(name)]
+    return shorter + [name for name in longer if not _is_indivisible(name)]
 
 
 def one_host(names: Collection[str]) -> bool:

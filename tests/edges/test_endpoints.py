@@ -5,11 +5,15 @@ import contextlib
 import pytest
 
 from rdzv import Client
+from rdzv.cli.common import Target
+from rdzv.cli.wait import _find_elsewhere
+from rdzv.credentials import Credentials
 from rdzv.errors import RdzvError
 from tests.kit import etcd
 from tests.kit.cluster import Cluster
 from tests.kit.keys import Keys
 from tests.kit.wait import until
+from tests.lab import some
 from tests.ports import free_port
 
 PATIENCE_S = 30.0
@@ -68,6 +72,15 @@ def test_a_leader_that_returns_with_a_wrong_prefix_takes_no_node_along(cluster: 
         generation.kv.set("still", b"here")
         assert not generation.ended
         assert not stray.runs()
+
+
+def test_a_wait_looks_for_its_run_on_the_other_servers(cluster: Cluster) -> None:
+    stray, own = cluster.server(), cluster.server()
+    target = Target(f"{stray.endpoint},{own.endpoint}", PATIENCE_S, Credentials())
+    assert _find_elsewhere(target, "job") is None
+    with Client(own.endpoint, run="job") as client:
+        client.join()
+        assert some(_find_elsewhere(target, "job")).server == f"{own.endpoint},{stray.endpoint}"
 
 
 def test_the_http_port_is_named_as_such(cluster: Cluster) -> None:

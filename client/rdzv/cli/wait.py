@@ -3,12 +3,13 @@
 import math
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 import click
 
-from rdzv import options
+from rdzv import endpoint, options
 from rdzv.cli import show
 from rdzv.cli.admin import Admin
 from rdzv.cli.common import (
@@ -120,10 +121,26 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                         return EXIT_TIMEOUT, f"after {timeout_s:g} s, {text}"
                     time.sleep(min(pause_s, left_s))
                     before, pause_s = now, min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
+                    if had_nodes and status is None and (moved := _find_elsewhere(target, run)):
+                        target = moved
+                        break
         except (Unreachable, RequestTimeout, Unauthenticated) as error:
             if before is None or time.monotonic() >= deadline:
                 return exit_code(error), str(error)
             time.sleep(_pause_after(error, refusals))
+
+
+def _find_elsewhere(target: Target, run: str) -> Target | None:
+    """Put a listed server first that has the run. Ours may have restarted with the wrong state."""
+    first, *others = endpoint.find(target.server)
+    for one in [*others, first] if others else ():
+        there = replace(target, server=str(one))
+        with suppress(RdzvError, ValueError), closing(there.admin(run)) as admin:
+            if admin.runs(run)[0].members:
+                return replace(
+                    target, server=endpoint.show([*dict.fromkeys([one, first, *others])])
+                )
+    return None
 
 
 def _connect(target: Target, run: str, *, again: bool) -> Admin:
