@@ -15,6 +15,7 @@ FLAG = r"(?<![\w-])--[a-z][\w-]*"
 VARIABLE = r"\bRDZV_[A-Z_]*[A-Z]\b"
 
 TORCHRUN_FLAGS = {
+    "--exit-barrier-timeout",
     "--local-addr",
     "--max-restarts",
     "--no-python",
