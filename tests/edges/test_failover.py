@@ -73,7 +73,10 @@ def test_empty_entries_push_a_large_write_out_of_etcds_memory(cluster: Cluster) 
         until(lambda: entries() >= before + 50, PATIENCE_S, "etcd has fifty more entries")
 
 
-def test_a_node_accepts_its_former_standby_after_etcd_was_emptied(cluster: Cluster) -> None:
+def test_a_node_accepts_its_former_standby_after_etcd_was_emptied(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv.session.reconnect.OTHER_STATE_S", 1.0)
     store = cluster.etcd()
     first, second = server(cluster, store), server(cluster, store)
     with Client(f"{first.endpoint},{second.endpoint}", run="r", min_nodes=1) as client:
