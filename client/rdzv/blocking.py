@@ -20,6 +20,7 @@ from rdzv.engine.access import ClientAccess
 from rdzv.engine.calls import Calls
 from rdzv.engine.engine import Engine
 from rdzv.errors import ConnectionLost, from_reply
+from rdzv.exits import is_success
 from rdzv.generation import GenerationState, Member, ViewRouter, fields_of, participants
 from rdzv.kv import Kv
 from rdzv.nccl.communicator import NcclComm, UniqueIds
@@ -323,8 +324,13 @@ class Worker:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exc: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, trace: object) -> None:
+        # Giving up on the server sets `ended`, so the block may have stopped before it was done.
+        gave_up = self.generation.over.kind == "disconnected" and not self._engine.closed
+        failure = self._engine.failure
         self.close()
+        if gave_up and failure is not None and (error is None or is_success(error)):
+            raise from_reply(failure)
 
 
 def _meet(calls: Calls, request: msg.Barrier) -> Meeting:

@@ -79,6 +79,31 @@ def test_a_worker_of_a_dead_generation_is_refused_and_leaves_nothing_behind(
     assert server.peers[-1].gone.wait(PATIENCE_S)
 
 
+@pytest.mark.parametrize("ending", [None, SystemExit(0)])
+def test_a_worker_that_gave_up_on_its_server_does_not_end_as_a_success(
+    server: FakeServer, ending: SystemExit | None
+) -> None:
+    server.on(msg.HelloWorker, lambda m: replace(server.welcome(m), view=msg.View(fence=FENCE)))
+
+    def train() -> None:
+        with Worker(dataclasses.replace(environment(server), reconnect_timeout_s=0.05)) as worker:
+            server.stop_listening()
+            server.peers[-1].cut()
+            assert worker.generation.ended.wait(PATIENCE_S)
+            if ending is not None:
+                raise ending
+
+    with pytest.raises(errors.ConnectionLost, match="lost contact"):
+        train()
+
+
+def test_a_worker_may_close_itself_inside_its_block(server: FakeServer) -> None:
+    server.on(msg.HelloWorker, lambda m: replace(server.welcome(m), view=msg.View(fence=FENCE)))
+    with Worker(environment(server)) as worker:
+        worker.close()
+        assert worker.generation.ended
+
+
 def test_from_env_reads_what_the_agent_exported(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
