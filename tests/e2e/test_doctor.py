@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from rdzv import Client
 from rdzv.cli import commands
+from rdzv.errors import RdzvError
 from tests.kit import etcd
 from tests.kit.agents import in_world
 from tests.kit.cluster import Cluster
@@ -28,7 +29,10 @@ def check(flags: str, code: int, *texts: str, run: str = "") -> None:
         assert text in " ".join(result.output.split())
 
 
-def test_two_servers_on_copies_of_one_state_are_found(cluster: Cluster) -> None:
+def test_two_servers_on_copies_of_one_state_are_found(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv.engine.epochs.TIMEOUT_S", 30.0)
     data, copy = cluster.folder / "data", cluster.folder / "copy"
     first = cluster.server("--data-dir", str(data))
     with Client(first.endpoint, run="job") as client:
@@ -37,7 +41,12 @@ def test_two_servers_on_copies_of_one_state_are_found(cluster: Cluster) -> None:
     shutil.copytree(data, copy)
     first.start()
     second = cluster.server("--data-dir", str(copy))
-    check(f"{first.endpoint},{second.endpoint}", 1, "✗ state", "several servers lead")
+    check(f"{first.endpoint},{second.endpoint}", 1, "✗ state", "separate copies of one state")
+    with (
+        pytest.raises(RdzvError, match="separate copies of one state"),
+        Client(f"{first.endpoint},{second.endpoint}", run="job") as client,
+    ):
+        client.join()
 
 
 def test_a_wrong_endpoint_fails_at_its_own_check(cluster: Cluster) -> None:

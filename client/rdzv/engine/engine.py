@@ -465,11 +465,9 @@ class Engine:
                 one for one, epoch in self._epochs.items() if epoch == welcome.epoch
             )
         elif self._epochs_due:
-            self._epochs = found = epochs.fetch(
-                self.endpoints, self._access, self.run, self._resolver
-            )
-            self._epochs_due = not found
-            if conflict := epochs.conflict(found):
+            found, conflict = epochs.fetch(self.endpoints, self._access, self.run, self._resolver)
+            self._epochs, self._epochs_due = found, not found
+            if conflict:
                 self.session.close(conflict, epochs.ACTION)
                 return
             if found:

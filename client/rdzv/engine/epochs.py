@@ -1,8 +1,9 @@
 """Checks that the listed servers share their state before a node opens a session.
 
-Servers that share state have the same epoch. With unrelated servers, each node would use the first
-one it reaches, and the job would split into several worlds. Each shard has an epoch of its own, so
-the question names the run. The same question finds the successor of a silent leader.
+Servers that share state have the same epoch and the same leader. With unrelated servers or copies,
+each node would use the first one it reaches, and the job would split into several worlds. Each
+shard has an epoch of its own, so the question names the run. The same question finds the successor
+of a silent leader.
 """
 
 import contextlib
@@ -30,9 +31,16 @@ ACTION = (
 
 def fetch(
     endpoints: Sequence[Endpoint], access: ClientAccess, run: str, resolver: Resolver | None = None
-) -> dict[Endpoint, int]:
-    """Return the epoch of each server that answers. Those that redirect have their leader's."""
-    return {one: welcome.epoch for one, welcome in _welcomes(endpoints, access, run, resolver)}
+) -> tuple[dict[Endpoint, int], str]:
+    """Return the epoch of each server that answers, and their `conflict`.
+
+    Servers that redirect have their leader's epoch.
+    """
+    found = dict(_welcomes(endpoints, access, run, resolver))
+    # A failover between two greetings looks like two copies, but only once.
+    if len({welcome.epoch for welcome in found.values()}) == 1 and conflict(found):
+        found = dict(_welcomes(found, access, run, resolver))
+    return {one: welcome.epoch for one, welcome in found.items()}, conflict(found)
 
 
 def leader(
@@ -63,12 +71,18 @@ def _welcomes(
             yield one, session.welcome
 
 
-def conflict(found: dict[Endpoint, int]) -> str:
-    """Return an error message if the epochs differ, or else an empty string."""
-    if len(set(found.values())) < 2:
+def conflict(found: dict[Endpoint, Welcome]) -> str:
+    """Return an error message if these welcomes come from several leaders, or an empty string."""
+    if len({welcome.epoch for welcome in found.values()}) > 1:
+        fault = "share no state"
+        marks = [f"epoch {welcome.epoch}" for welcome in found.values()]
+    elif len({welcome.instance for welcome in found.values()}) > 1:
+        fault = "lead on separate copies of one state"
+        marks = [f"instance {welcome.instance}" for welcome in found.values()]
+    else:
         return ""
-    servers = " and ".join(f"{one} (epoch {epoch})" for one, epoch in found.items())
-    return f"the servers {servers} share no state, so the job could split into two worlds"
+    servers = " and ".join(f"{one} ({mark})" for one, mark in zip(found, marks, strict=True))
+    return f"the servers {servers} {fault}, so the job could split into two worlds"
 
 
 def _greet(

@@ -100,7 +100,8 @@ class Reconnect:
         self._refusal: Error | None = None
         self._refused_at = 0
         """The first refusal of a new client's token or version, and the failures before it."""
-        self._has_failover = False
+        self._may_fail_over = True
+        """A new worker knows its agent's epoch, but not yet if that server has failover."""
         self._avoids_until: float | None = None
         self.servers = 1
         """The number of endpoints that the attempts go through."""
@@ -179,16 +180,12 @@ class Reconnect:
             self._excused_s = math.ceil(now - self.away_since)
 
     def avoids_other_state(self, now: float, *, same_cluster: bool) -> bool:
-        """Note a server with other state. Return True while ours may be at another address.
-
-        A new worker knows its agent's epoch, but not yet if that server has failover.
-        """
+        """Note a server with other state. Return True while ours may be at another address."""
         if self._had_contact and not same_cluster:
             return True
         if self._avoids_until is None:  # The state may really be lost, so leave time to return.
             self._avoids_until = now + min(OTHER_STATE_S, (self.give_up_at - now) / 2)
-        may_move = self.servers > 1 and (self._has_failover or not self._had_contact)
-        return may_move and now < self._avoids_until
+        return self.servers > 1 and self._may_fail_over and now < self._avoids_until
 
     def all_refused(self, refusal: Error) -> bool:
         """Note that a server has refused a new client. Return True once each has had its turn.
@@ -230,7 +227,7 @@ class Reconnect:
 
     def welcomed(self, lease_s: float = math.inf, *, failover: bool = False) -> None:
         self._had_contact, self.remark, self._lease_s = True, "", lease_s
-        self._has_failover, self._avoids_until = failover, None
+        self._may_fail_over, self._avoids_until = failover, None
         self._excused_s = 0.0
         self._failures = 0
 

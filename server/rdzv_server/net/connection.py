@@ -315,8 +315,7 @@ class Connection(FrameStream):
         rest, self._opening = self._opening[PREAMBLE_BYTES:], b""
         if not codec.SUPPORTED.may_agree(version):
             text = no_version(f"version {version}", self._host.core)
-            self.warn("version_refused", text)
-            self.goodbye(msg.Goodbye(code=ErrorCode.UNSUPPORTED, message=text))
+            self.reject("version_refused", ErrorCode.UNSUPPORTED, text)
             return b""
         self._open = True
         self._cancel_preamble_timer()

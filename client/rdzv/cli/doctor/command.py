@@ -91,10 +91,7 @@ def _examine(checklist: _Checklist, target: Target, run: str) -> int:
                 code = min(code, exit_code(error))
         if not admins:
             return code
-        if text := epochs.conflict({to: one.welcome.epoch for to, one in admins.items()}):
-            checklist.add("All servers", [Finding("state", "failed", text, epochs.ACTION)])
-        elif len({one.welcome.instance for one in admins.values()}) > 1:
-            text = "several servers lead, each on its own copy of the state, so jobs can split"
+        if text := epochs.conflict({to: one.welcome for to, one in admins.items()}):
             fix = f"If a failover has just happened, try again. {epochs.ACTION}"
             checklist.add("All servers", [Finding("state", "failed", text, fix)])
         admin = next(iter(admins.values()))

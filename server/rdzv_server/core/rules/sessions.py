@@ -99,8 +99,8 @@ def hello_worker(tables: Tables, connection: ConnectionState, hello: HelloWorker
     first, fresh = tables.identity.epoch, tables.identity.fresh_epoch
     if not first <= hello.fence.epoch <= max(first, fresh, tables.later_epoch):
         raise _unknown_epoch(tables, hello.fence.epoch)
-    if hello.resume is not None and hello.resume.epoch != first:  # This state may be the older one.
-        raise _unknown_epoch(tables, hello.resume.epoch)
+    if hello.resume is not None:  # This state may be the older one, and lack the run.
+        _check_epoch(tables, hello.resume)
     run = tables.runs.get(hello.run)
     if run is None:
         raise Refused(ErrorCode.UNKNOWN_RUN, f"there is no run {hello.run!r}")
@@ -452,8 +452,7 @@ def _welcome(tables: Tables, session: Session, resume: Resume | None, resumed: b
 
 def _proven(tables: Tables, grant: Grant, resume: Resume, what: str) -> Session:
     """Verify a resume and return its session. `what` names its kind in a refusal."""
-    if resume.epoch != tables.identity.epoch:
-        raise _unknown_epoch(tables, resume.epoch)
+    _check_epoch(tables, resume)
     session = tables.sessions.get(resume.session)
     known = session or tables.fenced.get(resume.session)
     if known and not grant.covers(known.run_id if isinstance(known, Session) else known.run):
@@ -471,6 +470,11 @@ def _proven(tables: Tables, grant: Grant, resume: Resume, what: str) -> Session:
     if session is None:
         raise Refused(ErrorCode.FENCED, "a newer process has taken over this node id")
     return session
+
+
+def _check_epoch(tables: Tables, resume: Resume) -> None:
+    if resume.epoch != tables.identity.epoch:
+        raise _unknown_epoch(tables, resume.epoch)
 
 
 def _unknown_epoch(tables: Tables, epoch: int) -> Refused:

@@ -18,19 +18,40 @@ from tests.unit.client.fake_server import PATIENCE_S, FakeServer
 from tests.unit.client.kit import engine_to
 
 
-def test_only_different_epochs_are_a_conflict() -> None:
+def welcome(epoch: int, instance: str) -> msg.Welcome:
+    return msg.Welcome(server="rdzv-server", instance=instance, epoch=epoch)
+
+
+def test_only_different_leaders_are_a_conflict() -> None:
     a, b = parse("a,b")
     assert not epochs.conflict({})
-    assert not epochs.conflict({a: 7, b: 7})
-    assert "a:29500 (epoch 7) and b:29500 (epoch 8)" in epochs.conflict({a: 7, b: 8})
+    assert not epochs.conflict({a: welcome(7, "x"), b: welcome(7, "x")})
+    unrelated = epochs.conflict({a: welcome(7, "x"), b: welcome(8, "y")})
+    assert "a:29500 (epoch 7) and b:29500 (epoch 8) share no state" in unrelated
+    copies = epochs.conflict({a: welcome(7, "x"), b: welcome(7, "y")})
+    assert "a:29500 (instance x) and b:29500 (instance y) lead on separate copies" in copies
+
+
+@pytest.mark.parametrize(("later", "splits"), [("old", True), ("new", False)])
+def test_a_failover_between_two_greetings_is_no_conflict(
+    monkeypatch: pytest.MonkeyPatch, later: str, splits: bool
+) -> None:
+    monkeypatch.setattr(epochs, "TIMEOUT_S", PATIENCE_S)
+    instances = iter(["old", later])
+    with FakeServer() as a, FakeServer() as b:
+        a.on(msg.HelloAdmin, lambda hello: replace(a.welcome(hello), instance=next(instances)))
+        b.on(msg.HelloAdmin, lambda hello: replace(b.welcome(hello), instance="new"))
+        access = ClientAccess(Credentials(), EVERYTHING)
+        found, conflict = epochs.fetch(parse(f"{a.address},{b.address}"), access, "job")
+    assert len(found) == 2
+    assert bool(conflict) is splits
 
 
 def test_a_silent_server_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(epochs, "TIMEOUT_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        assert not epochs.fetch(
-            [Endpoint(*silent.getsockname())], ClientAccess(Credentials(), EVERYTHING), "job"
-        )
+        access = ClientAccess(Credentials(), EVERYTHING)
+        assert epochs.fetch([Endpoint(*silent.getsockname())], access, "job") == ({}, "")
 
 
 def test_a_silent_server_does_not_hide_the_leader_behind_the_same_name(
