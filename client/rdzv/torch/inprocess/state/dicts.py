@@ -106,12 +106,14 @@ class _Filler:
         """Return a received value with this rank's objects in it."""
         inner = {}
         for key, item in _items(value):
-            if isinstance(item, tuple):
+            if isinstance(item, tuple | frozendict):
                 inner[key] = self._resolved(item, (*path, key))
             elif (at := (*path, key)) in self._values:
                 inner[key] = self._build(at)
         if isinstance(value, tuple) and inner:
             return tuple.__new__(type(value), (inner.get(n, one) for n, one in enumerate(value)))
+        if isinstance(value, frozendict):
+            return value | inner
         for key, item in inner.items():
             value[key] = item
         return value

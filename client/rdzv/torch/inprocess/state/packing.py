@@ -31,11 +31,12 @@ INT_BITS_MAX = 63
 _PLAIN = {type(None), bool, float, bytes}
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _COLLECTIONS = {kind.__name__: kind for kind in (torch.Size, list, tuple, set, frozenset)}
-_MAPPINGS = {kind.__name__: kind for kind in (Counter, OrderedDict, dict)}
+_MAPPINGS = {kind.__name__: kind for kind in (Counter, OrderedDict, dict, frozendict)}
 _FACTORIES = {str(kind): kind for kind in (int, float, list, set, dict, deque, Counter)}
 _DTYPES = {str(one): one for one in vars(torch).values() if isinstance(one, torch.dtype)}
 _FROM_TEXT: dict[str, Callable[[str], object]] = {
     "int": int,
+    "complex": complex,
     "str": str,
     "path": Path,
     "version": TorchVersion,
@@ -155,8 +156,8 @@ def _decode_text(text: str | bytes) -> str:
 
 def _encode_leaf(value: Any, where: str) -> object:
     kind = type(value)
-    if kind is int and value.bit_length() > INT_BITS_MAX:
-        return ["int", str(value)]
+    if kind is complex or (kind is int and value.bit_length() > INT_BITS_MAX):
+        return [kind.__name__, str(value)]
     if kind is int or kind in _PLAIN:
         return value
     if kind is str:

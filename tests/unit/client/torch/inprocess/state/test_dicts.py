@@ -31,8 +31,8 @@ class Average:
 
 def inside(value: Any) -> Iterator[Any]:
     yield value
-    if isinstance(value, dict | list | tuple | deque):
-        for item in value.values() if isinstance(value, dict) else value:
+    if isinstance(value, dict | frozendict | list | tuple | deque):
+        for item in value.values() if isinstance(value, dict | frozendict) else value:
             yield from inside(item)
 
 
@@ -67,7 +67,8 @@ class Script:
         kind = pick(["new", "shared", "shared", "copy", *["nested"] * depth])
         if kind == "nested":
             items = [self.value(depth - 1) for _ in range(pick([0, 1, 2]))]
-            return pick([items, tuple(items), deque(items, 4), dict(enumerate(items))])
+            table = dict(enumerate(items))
+            return pick([items, tuple(items), deque(items, 4), table, frozendict(table)])
         if kind == "new":
             return pick([1, {2}, torch.ones(2, 2), torch.ones(0), numpy.ones(2), numpy.ones(())])
         found = pick(list(inside(pick([self.dicts, self.others()])))[1:])

@@ -56,6 +56,7 @@ def over_the_wire(packed: packing.Packed, monkeypatch: pytest.MonkeyPatch) -> pa
             torch.Size([2]),
             -(2**99),
         ],
+        frozendict(root=1j, edges=(complex(-0.0, float("inf")), 0.1 + 1e-300j)),
         random.Random(1).getstate(),
         {"caf\udce9.jpg": ["café", "\ud800", Path("caf\udce9")]},
         numpy.random.default_rng(1).bit_generator.state,
