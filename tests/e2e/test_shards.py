@@ -84,6 +84,7 @@ def test_commands_cover_all_shards_or_name_the_missing_one(cluster: Cluster) -> 
         assert zero.rdzv(command, "d").returncode == 0
     doctor = execute(*RDZV, "--server", endpoints(zero, one), "doctor")
     assert doctor.returncode == 0, doctor.stdout
+    assert not execute(*RDZV, "--server", endpoints(zero, one), "status").stderr
 
     plan = clients[1]._engine.session.reconnect
     usual_s = plan.timeout_s

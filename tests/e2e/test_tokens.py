@@ -103,6 +103,8 @@ def test_a_drain_does_not_choose_among_the_tokens_of_several_runs(cluster: Clust
     done = execute(*RDZV, "--token-file", str(file), "drain", "gpu-03", "--yes")
     assert done.returncode == 2
     assert "choose one with --run" in done.stderr
+    alone = execute(*RDZV, "--token-file", str(other), "--timeout=0.1", "drain", "gpu-03", "--yes")
+    assert "only for run bert, so other runs are not searched" in alone.stderr
 
 
 def test_token_new_makes_a_master_token_and_a_run_token(cluster: Cluster) -> None:

@@ -3,8 +3,10 @@
 import contextlib
 
 import pytest
+from click.testing import CliRunner
 
 from rdzv import Client
+from rdzv.cli import commands
 from rdzv.cli.common import Target
 from rdzv.cli.wait import _find_elsewhere
 from rdzv.credentials import Credentials
@@ -72,6 +74,23 @@ def test_a_leader_that_returns_with_a_wrong_prefix_takes_no_node_along(cluster: 
         generation.kv.set("still", b"here")
         assert not generation.ended
         assert not stray.runs()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code"),
+    [("close job --yes", 2), ("drain n --yes", 2), ("status", 0), ("history job", 0)],
+)
+def test_a_command_does_not_pass_over_an_unrelated_server(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, arguments: str, code: int
+) -> None:
+    monkeypatch.setattr("rdzv.engine.epochs.TIMEOUT_S", PATIENCE_S)
+    own, stray = cluster.server(), cluster.server()
+    generation = cluster.client(own, "job", node_id="n").join()
+    line = f"--server {own.endpoint},{stray.endpoint} --timeout {PATIENCE_S} {arguments}"
+    result = CliRunner().invoke(commands.command, line)
+    assert result.exit_code == code, result.output
+    assert "share no state" in result.stderr
+    generation.kv.set("still", b"here")
 
 
 def test_a_wait_looks_for_its_run_on_the_other_servers(cluster: Cluster) -> None:

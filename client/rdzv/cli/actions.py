@@ -44,6 +44,7 @@ def close(target: Target, run: str, undo: bool, reason: str, yes: bool) -> None:
         _need_terminal()
         question = f"Reopen run {run!r}?" if undo else f"End run {run!r} for all its nodes?"
         click.confirm(question, abort=True)
+    _need_one_state(target, run)
     with closing(target.admin(run, Scope.ADMIN)) as admin:
         if undo:
             say(f"run {run}: {admin.act(msg.ReopenRun(run=run, detail=reason))}")
@@ -98,15 +99,25 @@ def _need_terminal() -> None:
         raise click.UsageError("this changes a run, and there is no terminal; confirm with --yes")
 
 
+def _need_one_state(target: Target, run: str) -> None:
+    """A server on a copy would report success, while the job goes on."""
+    if text := target.conflict(run, Scope.ADMIN):
+        raise ValueError(text)
+
+
 def _need_one_token(target: Target) -> None:
     """A search uses one token, and would miss the runs of the others."""
     grants = (token.grant for token in target.credentials.tokens())
     runs = {grant.run for grant in grants if grant.scope.includes(Scope.ADMIN)}
-    if len(runs) > 1 and "" not in runs:
+    if "" in runs:
+        return
+    if len(runs) > 1:
         raise click.UsageError(
             f"the token file has separate tokens for {len(runs)} runs; "
             "choose one with --run, or use a token for all runs"
         )
+    if runs:
+        say(f"The token is only for run {min(runs)}, so other runs are not searched.", err=True)
 
 
 def _in_each_run(
@@ -121,6 +132,7 @@ def _in_each_run(
         _need_terminal()
     if run is None:
         _need_one_token(target)
+    _need_one_state(target, run or "")
     found, unclear = ({run: ask.nodes}, []) if run else _find(target, ask.nodes)
     for sentence in unclear:
         say(sentence, err=True)

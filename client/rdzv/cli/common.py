@@ -10,10 +10,13 @@ from typing import Any
 import click
 
 import rdzv
+from rdzv import endpoint
 from rdzv.cli.admin import Admin
 from rdzv.credentials import Credentials
+from rdzv.engine import epochs
+from rdzv.engine.access import ClientAccess
 from rdzv.errors import RdzvError, RequestTimeout, UnknownRun, Unreachable
-from rdzv_proto.auth import Scope
+from rdzv_proto.auth import Grant, Scope
 from rdzv_proto.durations import duration
 from rdzv_proto.messages import ANY_SHARD
 from rdzv_proto.text import visible
@@ -49,6 +52,17 @@ class Target:
             address=self.address,
             credentials=self.credentials,
         )
+
+    def conflict(self, run: str, scope: Scope = Scope.READ) -> str:
+        """Return a message if the servers lead on different state. A command would see only one."""
+        if len(listed := endpoint.find(self.server)) == 1:
+            return ""
+        _, text = epochs.fetch(listed, ClientAccess(self.credentials, Grant(scope, run)), run)
+        return text and f"{text}. {epochs.ACTION}"
+
+    def warn_of_conflict(self, run: str) -> None:
+        if text := self.conflict(run):
+            say(f"rdzv: warning: {text}", err=True)
 
     def each_shard[T](
         self, ask: Callable[[Admin], T], scope: Scope = Scope.READ

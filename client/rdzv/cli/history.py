@@ -58,7 +58,8 @@ def history(target: Target, run: str, everything: bool, output: str) -> None:
     init_process_group. In a last call, the run has its minimum and waits a little for more nodes.
     The history outlives the run, by default for 7 days.
     """
-    with contextlib.closing(target.admin(options.checked(run, "run id"))) as admin:
+    target.warn_of_conflict(options.checked(run, "run id"))
+    with contextlib.closing(target.admin(run)) as admin:
         page = admin.history(run)
     if output == "json":
         click.echo(show.as_json(document(run, page)))

@@ -50,10 +50,11 @@ def status(
             raise click.UsageError("--server-only cannot be combined with a RUN or --all")
         _server_only(target, output)
         return
+    target.warn_of_conflict(run and options.checked(run, "run id"))
     if not run:
         _all_runs(target, output, everything=everything)
         return
-    with contextlib.closing(target.admin(options.checked(run, "run id"))) as admin:
+    with contextlib.closing(target.admin(run)) as admin:
         taken = snapshot.take(admin, run)
         if output == "json":
             click.echo(show.as_json(snapshot.document(taken)))

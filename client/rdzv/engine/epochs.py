@@ -2,8 +2,8 @@
 
 Servers that share state have the same epoch and the same leader. With unrelated servers or copies,
 each node would use the first one it reaches, and the job would split into several worlds. Each
-shard has an epoch of its own, so the question names the run. The same question finds the successor
-of a silent leader.
+shard has an epoch of its own, so the question names the run, or else the first shard. The same
+question finds the successor of a silent leader.
 """
 
 import contextlib
@@ -90,7 +90,8 @@ def _greet(
 ) -> ClientSession:
     began = time.monotonic()
     rng = random.Random(0)  # nosec B311 (no retries)
-    session = ClientSession(HelloAdmin(client=options.CLIENT, run=run), rng, began)
+    hello = HelloAdmin(client=options.CLIENT, run=run, shard=None if run else 0)
+    session = ClientSession(hello, rng, began)
     # The real attempt meets the same errors, and reports them.
     with (
         contextlib.suppress(OSError, ValueError),
