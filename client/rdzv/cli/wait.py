@@ -121,7 +121,7 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                         return EXIT_TIMEOUT, f"after {timeout_s:g} s, {text}"
                     time.sleep(min(pause_s, left_s))
                     before, pause_s = now, min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
-                    if had_nodes and status is None and (moved := _find_elsewhere(target, run)):
+                    if absent and (moved := _find_elsewhere(target, run)):
                         target = moved
                         break
         except (Unreachable, RequestTimeout, Unauthenticated) as error:

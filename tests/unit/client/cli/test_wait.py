@@ -112,6 +112,19 @@ def test_the_end_of_an_earlier_job_in_a_restored_backup_does_not_count() -> None
     assert (result.exit_code, answers) == (0, [])
 
 
+def test_a_wait_leaves_a_server_that_has_only_an_earlier_job() -> None:
+    live, earlier, finished = (
+        msg.Runs(runs=[replace(some(one.status), members=members)])
+        for one, members in [(seen("live", 5), 2), (seen("ended", 2), 0), (seen("ended", 5), 0)]
+    )
+    stale, moved = iter([live]), iter([live])
+    with FakeServer() as stray, FakeServer() as own:
+        stray.on(msg.ListRuns, lambda _: next(stale, earlier))
+        own.on(msg.ListRuns, lambda _: next(moved, finished))
+        line = f"--server {stray.address},{own.address} wait r --for ended --timeout 30"
+        assert CliRunner().invoke(commands.command, line).exit_code == 0
+
+
 @pytest.mark.parametrize(("age_ms", "waits"), [(0, True), (300_000, False)])
 def test_after_a_repair_the_nodes_get_time_to_show_that_their_job_runs(
     age_ms: int, waits: bool
