@@ -19,7 +19,7 @@ from rdzv.credentials import Credentials
 from rdzv.engine.access import ClientAccess
 from rdzv.engine.calls import Calls
 from rdzv.engine.engine import Engine
-from rdzv.errors import ConnectionLost, from_reply
+from rdzv.errors import ConnectionLost, GenerationEnded, from_reply
 from rdzv.exits import is_success
 from rdzv.generation import GenerationState, Member, ViewRouter, fields_of, participants
 from rdzv.kv import Kv
@@ -285,7 +285,10 @@ class Client(BaseClient):
 
 
 class Worker:
-    """A training process in its agent's generation. Closing it does not affect the run."""
+    """A training process in its agent's generation. Closing it does not affect the run.
+
+    A `with` block that has seen `ended` set raises GenerationEnded in place of a normal end.
+    """
 
     def __init__(self, environment: WorkerEnvironment) -> None:
         router = ViewRouter()
@@ -325,12 +328,14 @@ class Worker:
         return self
 
     def __exit__(self, _: object, error: BaseException | None, trace: object) -> None:
-        # Giving up on the server sets `ended`, so the block may have stopped before it was done.
-        gave_up = self.generation.over.kind == "disconnected" and not self._engine.closed
-        failure = self._engine.failure
+        g = self.generation
+        cut_short = g.lifetime.was_noticed and g.over.kind != "finished" and not self._engine.closed
         self.close()
-        if gave_up and failure is not None and (error is None or is_success(error)):
-            raise from_reply(failure)
+        if cut_short and (error is None or is_success(error)):
+            raise GenerationEnded(
+                f"this worker has stopped because generation {g.fence} ended: {g.over.reason}",
+                "It fails, because torchrun would take exit code 0 for a finished job.",
+            )
 
 
 def _meet(calls: Calls, request: msg.Barrier) -> Meeting:

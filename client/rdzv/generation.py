@@ -26,6 +26,8 @@ class Lifetime:
         self.waiting = 0
         self.ended: Latch[Ended] = Latch()
         self.over: Latch[Ended] = Latch()
+        self.was_noticed = False
+        """The program has learned of the end from a flag."""
         forks.register(self)
 
     def apply(self, view: View) -> None:
@@ -78,33 +80,41 @@ class EndedFlag:
     `wait` blocks the calling thread. In asyncio code, use `AsyncGeneration.wait_ended`.
     """
 
-    def __init__(self, end: Latch[Ended] | None = None, owner: object = None) -> None:
+    def __init__(
+        self, end: Latch[Ended] | None = None, owner: GenerationState | None = None
+    ) -> None:
         self._end: Latch[Ended] = end or Latch()
         self._owner = owner  # This keeps the client open while the flag is in use.
 
+    def _read(self) -> Ended | None:
+        if (ended := self._end.value) is not None and self._owner is not None:
+            self._owner.lifetime.was_noticed = True
+        return ended
+
     def __bool__(self) -> bool:
-        return self._end.is_set()
+        return self._read() is not None
 
     def __repr__(self) -> str:
         return f"<ended, {self.kind}: {self.reason}>" if self else "<not ended>"
 
     def is_set(self) -> bool:
         """Return True if the generation has ended."""
-        return self._end.is_set()
+        return bool(self)
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait up to `timeout` seconds for the end. Return True if the generation has ended."""
-        return self._end.wait(None if timeout is None else arguments.seconds(timeout))
+        self._end.wait(None if timeout is None else arguments.seconds(timeout))
+        return bool(self)
 
     @property
     def kind(self) -> str:
         """The kind of end, such as `lost`, `failed` or `scale_up`. It is empty until the end."""
-        return "" if self._end.value is None else self._end.value.kind
+        return "" if (ended := self._read()) is None else ended.kind
 
     @property
     def reason(self) -> str:
         """A sentence that explains the end. It is empty until the end."""
-        return "" if self._end.value is None else self._end.value.reason
+        return "" if (ended := self._read()) is None else ended.reason
 
     def set(self, ended: Ended) -> None:
         """Set the flag in this process only. The first reason wins."""
@@ -122,6 +132,7 @@ class EndedFlag:
             self._end.then(lambda: self._start(listener))
 
     def _start(self, listener: Callable[[], object]) -> None:
+        self._read()
         start_listener(listener)
 
 

@@ -4,13 +4,15 @@ import dataclasses
 import signal
 import subprocess
 import sys
+import threading
+from collections.abc import Callable
 from contextlib import closing
 
 import pytest
 from msgspec.structs import replace
 
 from rdzv import errors, operations
-from rdzv.blocking import Client, Worker
+from rdzv.blocking import Client, Generation, Worker
 from rdzv.endpoint import parse
 from rdzv.engine.calls import Calls
 from rdzv.engine.engine import Engine
@@ -37,7 +39,7 @@ def environment(server: FakeServer) -> WorkerEnvironment:
 
 
 def test_a_worker_attaches_to_its_agents_generation(server: FakeServer) -> None:
-    with Worker(environment(server)) as worker:
+    with closing(Worker(environment(server))) as worker:
         g = worker.generation
         assert (g.run, g.rank, g.world_size, g.fence) == ("llama", 5, 8, FENCE)
         g.kv.set("k", "v")
@@ -63,7 +65,7 @@ def test_a_view_that_arrives_during_construction_is_not_lost(
     monkeypatch.setattr(Engine, "start", start_and_hear)
     over = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind="lost", reason="node-2 is lost"))
     server.on(msg.HelloWorker, lambda m: replace(server.welcome(m), view=over))
-    with Worker(environment(server)) as worker:
+    with closing(Worker(environment(server))) as worker:
         assert worker.generation.ended.is_set()
         assert worker.generation.ended.reason == "node-2 is lost"
 
@@ -79,22 +81,63 @@ def test_a_worker_of_a_dead_generation_is_refused_and_leaves_nothing_behind(
     assert server.peers[-1].gone.wait(PATIENCE_S)
 
 
-@pytest.mark.parametrize("ending", [None, SystemExit(0)])
-def test_a_worker_that_gave_up_on_its_server_does_not_end_as_a_success(
-    server: FakeServer, ending: SystemExit | None
-) -> None:
-    server.on(msg.HelloWorker, lambda m: replace(server.welcome(m), view=msg.View(fence=FENCE)))
+def end(server: FakeServer, worker: Worker, kind: str) -> None:
+    """End the generation, without a look at its flags."""
+    view = msg.View(fence=FENCE, waiting=1, ended=msg.Ended(kind=kind, reason="b is gone"))
+    server.push(msg.ViewChanged(view=view))
+    assert worker.generation.lifetime.over.wait(PATIENCE_S)
 
+
+LOOKS: list[Callable[[Generation], object]] = [
+    lambda g: bool(g.ended),
+    lambda g: g.over.is_set(),
+    lambda g: g.ended.wait(0),
+    lambda g: g.ended.kind,
+    lambda g: g.ended.when_set(lambda: None),
+]
+
+
+@pytest.mark.parametrize("look", LOOKS)
+@pytest.mark.parametrize("ending", [None, SystemExit(0)])
+def test_a_worker_that_stops_on_the_end_of_its_generation_is_no_success(
+    server: FakeServer, ending: SystemExit | None, look: Callable[[Generation], object]
+) -> None:
     def train() -> None:
-        with Worker(dataclasses.replace(environment(server), reconnect_timeout_s=0.05)) as worker:
-            server.stop_listening()
-            server.peers[-1].cut()
-            assert worker.generation.ended.wait(PATIENCE_S)
+        with Worker(environment(server)) as worker:
+            end(server, worker, "lost")
+            look(worker.generation)
             if ending is not None:
                 raise ending
 
-    with pytest.raises(errors.ConnectionLost, match="lost contact"):
+    with pytest.raises(GenerationEnded, match="b is gone"):
         train()
+
+
+def test_a_worker_that_gave_up_on_its_server_is_no_success(server: FakeServer) -> None:
+    server.on(msg.HelloWorker, lambda m: replace(server.welcome(m), view=msg.View(fence=FENCE)))
+    told = threading.Event()
+
+    def train() -> None:
+        with Worker(dataclasses.replace(environment(server), reconnect_timeout_s=0.05)) as worker:
+            worker.generation.ended.when_set(told.set)
+            server.stop_listening()
+            server.peers[-1].cut()
+            assert told.wait(PATIENCE_S)
+
+    with pytest.raises(GenerationEnded, match="lost contact"):
+        train()
+
+
+def test_a_worker_that_has_done_its_work_ends_normally(server: FakeServer) -> None:
+    with Worker(environment(server)) as worker:
+        assert not worker.generation.ended
+        end(server, worker, "lost")
+
+
+def test_a_worker_may_wait_for_the_finish_of_its_job(server: FakeServer) -> None:
+    with Worker(environment(server)) as worker:
+        end(server, worker, "finished")
+        assert worker.generation.ended
 
 
 def test_a_worker_may_close_itself_inside_its_block(server: FakeServer) -> None:
