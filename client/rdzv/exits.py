@@ -4,7 +4,7 @@ import functools
 import inspect
 import signal
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from types import CodeType, FrameType
 
@@ -69,6 +69,18 @@ def is_unrelated_to_its_context(error: BaseException) -> bool:
     if not trace or not raised_by_signal(error):
         return False
     return not is_within_handler(trace.tb_frame)
+
+
+def causes(error: BaseException | None, *, only_related: bool = False) -> Iterator[BaseException]:
+    """Yield an error and all that led to it, each once. `raise … from` can make a circle."""
+    pending, seen = [error], set[int]()
+    while pending:
+        if (one := pending.pop()) is not None and id(one) not in seen:
+            seen.add(id(one))
+            yield one
+            pending.append(one.__cause__)
+            if not (only_related and is_unrelated_to_its_context(one)):
+                pending.append(one.__context__)
 
 
 def is_within_handler(frame: FrameType) -> bool:

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from rdzv.errors import BarrierBroken, GenerationEnded, IdFailed, MinterLost
-from rdzv.exits import is_unrelated_to_its_context
+from rdzv.exits import causes
 from rdzv.torch.inprocess.channel import Did
 from rdzv.torch.inprocess.patches.checkpoints import kill_helper, pin_checkpoints
 from rdzv.torch.inprocess.patches.threads import ABANDON_S, abandon
@@ -79,20 +79,15 @@ _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 def is_collective_error(error: BaseException | None, *, wrapped: bool = True) -> bool:
     """Return True if an exception, or its cause, comes from the communication between ranks."""
-    if error is None:
-        return False
-    # gloo raises plain RuntimeErrors. Most name its source file.
-    from_gloo = isinstance(error, RuntimeError) and _GLOO.search(str(error))
-    if from_gloo or isinstance(error, dist.DistError | WorldEnded | _PEER_IS_GONE):
-        return True
-    inner = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    if inner and all(is_collective_error(one, wrapped=wrapped) for one in inner):
-        return True
-    return (
-        wrapped
-        and is_collective_error(error.__context__)
-        and not is_unrelated_to_its_context(error)
-    )
+    for one in causes(error, only_related=True) if wrapped else [error]:
+        # gloo raises plain RuntimeErrors. Most name its source file.
+        from_gloo = isinstance(one, RuntimeError) and _GLOO.search(str(one))
+        if from_gloo or isinstance(one, dist.DistError | WorldEnded | _PEER_IS_GONE):
+            return True
+        inner = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+        if inner and all(is_collective_error(part, wrapped=wrapped) for part in inner):
+            return True
+    return False
 
 
 def describe(error: BaseException) -> str:
@@ -305,18 +300,17 @@ class Groups:
 
     def is_from_old_group(self, error: BaseException | None) -> bool:
         """Return True if torch raised this error, or its cause, on an earlier world's group."""
-        if error is None:
-            return False
         old = set(map(id, self._retired[: self._earlier]))
-        for frame, _ in traceback.walk_tb(error.__traceback__):
-            file = frame.f_code.co_filename
-            if "/concurrent/futures/" in file:  # That thread may have begun in the earlier world.
-                break
-            if "/torch/distributed/" in file and not old.isdisjoint(
-                map(id, frame.f_locals.values())
-            ):
-                return True
-        return self.is_from_old_group(error.__context__)
+        for one in causes(error):
+            for frame, _ in traceback.walk_tb(one.__traceback__):
+                file = frame.f_code.co_filename
+                if "/concurrent/futures/" in file:  # That thread may have begun in an old world.
+                    break
+                if "/torch/distributed/" in file and not old.isdisjoint(
+                    map(id, frame.f_locals.values())
+                ):
+                    return True
+        return False
 
     def never_abort(self) -> None:
         """Keep the groups' destructors from running, because they abort NCCL."""

@@ -8,6 +8,7 @@ from itertools import islice
 
 import torch
 
+from rdzv.exits import causes
 from rdzv.torch.inprocess.state.layouts import (
     adopt_buffer_types,
     adopt_layout,
@@ -286,10 +287,9 @@ def has_torn(error: BaseException, weights: Iterable[torch.Tensor]) -> bool:
     return bool(reduced) and not reduced.isdisjoint(storages(weights))
 
 
-def _reduced_in_place(error: BaseException | None) -> Iterator[object]:
-    while error is not None:
-        for frame, _ in traceback.walk_tb(error.__traceback__):
+def _reduced_in_place(error: BaseException) -> Iterator[object]:
+    for one in causes(error):
+        for frame, _ in traceback.walk_tb(one.__traceback__):
             code = frame.f_code
             if code.co_filename.endswith("/distributed_c10d.py") and code.co_name in _REDUCTIONS:
                 yield from frame.f_locals.get("tensors", [frame.f_locals.get("tensor")])
-        error = error.__context__

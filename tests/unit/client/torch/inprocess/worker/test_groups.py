@@ -42,6 +42,11 @@ def test_the_loss_of_a_peer_is_told_from_a_mistake_of_the_script() -> None:
     assert not is_collective_error(mixed)
     mixed.__context__ = broken
     assert is_collective_error(mixed)
+    kept = ValueError("raised after the except block")
+    kept.__cause__ = kept
+    assert not is_collective_error(kept)
+    kept.__cause__ = broken
+    assert is_collective_error(kept)
     assert not is_collective_error(errors.BarrierMismatch("the members differ"))
     assert not is_collective_error(RuntimeError("out of memory"))
 

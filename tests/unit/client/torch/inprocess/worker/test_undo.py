@@ -17,14 +17,17 @@ from tests.unit.client.torch.inprocess.worker.guarded import Guarded, train
 pytestmark = pytest.mark.torch
 
 
+@pytest.mark.parametrize("link", ["__context__", "__cause__"])
 @pytest.mark.parametrize("reduced", ["the weight", "a part of it", "a copy"])
-def test_s38_a_broken_reduction_in_a_weight_costs_the_state(one: Guarded, reduced: str) -> None:
+def test_s38_a_broken_reduction_in_a_weight_costs_the_state(
+    one: Guarded, reduced: str, link: str
+) -> None:
     weight = next(one.model.parameters()).data
     tensor = {"the weight": weight, "a part of it": weight[1], "a copy": weight.clone()}[reduced]
     with pytest.raises(ValueError, match="process group") as broken:
         torch.distributed.all_reduce(tensor)
     later = OSError("a `finally` block has failed too")
-    later.__context__ = broken.value
+    setattr(later, link, broken.value)
     assert one.gate.note_error(later) is (reduced != "a copy")
     assert one.gate.has_lost_state() is (reduced != "a copy")
     assert one.gate.roll_back() == (2 if reduced == "a copy" else None)
