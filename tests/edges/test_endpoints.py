@@ -99,7 +99,7 @@ def test_a_wait_looks_for_its_run_on_the_other_servers(cluster: Cluster) -> None
     assert _find_elsewhere(target, "job") is None
     with Client(own.endpoint, run="job") as client:
         client.join()
-        assert some(_find_elsewhere(target, "job")).server == f"{own.endpoint},{stray.endpoint}"
+        assert some(_find_elsewhere(target, "job")).server == own.endpoint
 
 
 def test_the_http_port_is_named_as_such(cluster: Cluster) -> None:

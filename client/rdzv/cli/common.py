@@ -1,8 +1,9 @@
 """What the subcommands share: their server, their way to print, and their exit codes."""
 
 import math
+import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -13,6 +14,7 @@ import rdzv
 from rdzv import endpoint
 from rdzv.cli.admin import Admin
 from rdzv.credentials import Credentials
+from rdzv.endpoint import Endpoint
 from rdzv.engine import epochs
 from rdzv.engine.access import ClientAccess
 from rdzv.errors import RdzvError, RequestTimeout, UnknownRun, Unreachable
@@ -96,6 +98,21 @@ class Target:
             client.close()
             raise
         return client
+
+
+def each_address(listed: list[Endpoint]) -> Iterator[Endpoint]:
+    """One name may stand for all servers. One IPv4 and one IPv6 address are usually one of them."""
+    for to in listed:
+        try:
+            found = socket.getaddrinfo(to.host, to.port, type=socket.SOCK_STREAM)
+        except OSError, ValueError:
+            found = []  # The attempt to connect explains it.
+        families = (
+            list(dict.fromkeys(str(row[4][0]) for row in found if row[0] == family))
+            for family in (socket.AF_INET, socket.AF_INET6)
+        )
+        hosts = max(families, key=len)
+        yield from [to._replace(address=host) for host in hosts] if len(hosts) > 1 else [to]
 
 
 class Seconds(click.FloatRange):

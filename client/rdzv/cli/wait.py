@@ -18,9 +18,11 @@ from rdzv.cli.common import (
     EXIT_TIMEOUT,
     Seconds,
     Target,
+    each_address,
     exit_code,
     say,
 )
+from rdzv.cli.verdict import judge
 from rdzv.errors import RdzvError, RequestTimeout, Unauthenticated, UnknownRun, Unreachable
 from rdzv_proto.limits import DURATION_MS_MAX
 from rdzv_proto.messages import RunStatus
@@ -37,6 +39,8 @@ RETURN_MS = {
 """How long a run that ended for this reason may come back. After a repair or a silence, that is as
 long as nodes try by default. A closed connection usually means a kill, but proxies restart too.
 """
+
+ENDS = ("ended", "closed")
 
 ABSENT_S_MAX = RETURN_MS[Reason.STATE_LOST.code] / 1000
 
@@ -87,11 +91,11 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
     """Return the exit code and the message. After the first answer, outages are waited out."""
     deadline, pause_s = time.monotonic() + timeout_s, PAUSE_MIN_S
     before: Sighting | None = None
-    had_nodes, refusals = False, set[str]()
+    had_nodes, refusals, asked = False, set[str](), target
     while True:
         absent_since = math.inf  # No node can come back during an outage.
         try:
-            with closing(_connect(target, run, again=before is not None)) as admin:
+            with closing(_connect(asked, run, again=before is not None)) as admin:
                 while True:
                     try:
                         status = admin.runs(run, DURATION_MS_MAX if goal == "ended" else 0)[0]
@@ -122,24 +126,23 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                     time.sleep(min(pause_s, left_s))
                     before, pause_s = now, min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
                     if absent and (moved := _find_elsewhere(target, run)):
-                        target = moved
+                        asked = moved
                         break
         except (Unreachable, RequestTimeout, Unauthenticated) as error:
             if before is None or time.monotonic() >= deadline:
                 return exit_code(error), str(error)
+            asked = target
             time.sleep(_pause_after(error, refusals))
 
 
 def _find_elsewhere(target: Target, run: str) -> Target | None:
-    """Put a listed server first that has the run. Ours may have restarted with the wrong state."""
-    first, *others = endpoint.find(target.server)
-    for one in [*others, first] if others else ():
-        there = replace(target, server=str(one))
+    """Return a server on which the run goes on. Ours may have restarted with the wrong state."""
+    servers = list(each_address(endpoint.find(target.server)))
+    for one in servers if len(servers) > 1 else ():
+        there = replace(target, server=str(one), address=one.address)
         with suppress(RdzvError, ValueError), closing(there.admin(run)) as admin:
-            if admin.runs(run)[0].members:
-                return replace(
-                    target, server=endpoint.show([*dict.fromkeys([one, first, *others])])
-                )
+            if (status := admin.runs(run)[0]).members and status.phase not in ENDS:
+                return there
     return None
 
 
@@ -166,17 +169,29 @@ def _pause_after(error: RdzvError, refusals: set[str]) -> float:
 def _is_older(now: Sighting, before: Sighting | None) -> bool:
     """True if a restored state shows the end of an earlier job under the same run id."""
     old, new = None if before is None else before.status, now.status
-    if before is None or new is None or new.phase != "ended":
+    if before is None or new is None or new.phase not in ENDS:
         return False
-    if new.fence is None:  # A repair drops the generation. Only time can tell which job this was.
-        ended_at = now.at - new.phase_age_ms / 1000
-        restored = before.epoch == now.epoch and before.instance != now.instance
-        if restored and old is not None and ended_at < before.at - CLOCKS_DIFFER_S:
-            return old.phase not in ("ended", "closed")
+    ours, theirs = None if old is None else old.fence, new.fence
+    ended_at = now.at - _age_ms(new) / 1000
+    restarted = (before.epoch, before.instance) != (now.epoch, now.instance)
+    # A repair drops the generation. Then, or in another epoch, only time tells which job this was.
+    is_numbered = ours is not None and theirs is not None and ours.epoch == theirs.epoch
+    if restarted and not is_numbered and old and ended_at < before.at - CLOCKS_DIFFER_S:
+        return old.phase not in ENDS
+    is_behind = ours is not None and theirs is not None and theirs < ours
+    if new.phase == "closed":  # The operator may have closed this job after a restore.
+        return is_behind and ended_at < before.at
+    if theirs is None:
         queued = old is None and not before.unstored
         may_return = queued or new.phase_age_ms < RETURN_MS[Reason.STATE_LOST.code]
         return before.epoch != now.epoch and may_return
-    return old is not None and old.fence is not None and new.fence < old.fence
+    return is_behind
+
+
+def _age_ms(status: RunStatus) -> int:
+    """The age of a close begins again with each restart, but that of its history does not."""
+    found = status.diagnosis
+    return max(status.phase_age_ms, found.age_ms if found else 0)
 
 
 def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
@@ -194,7 +209,7 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
     if new.phase == "ended" and new.phase_age_ms < return_ms:
         return None
     if goal == "ended":
-        return 0 if new.phase in ("ended", "closed") else None
+        return 0 if new.phase in ENDS else None
     if new.phase == "ended":
         if before is None or (old is not None and (old.phase, old.fence) == ("ended", new.fence)):
             return None  # This is an earlier job under the same run id.
@@ -219,7 +234,10 @@ def _describe(run: str, status: RunStatus | None) -> str:
         return f"run {run} has no connection to {away[0]}{' and others' * (len(away) > 1)}"
     if status.phase == "live" and not status.changing:
         return f"run {run} is live with {show.count(status.participants, 'node')}"
-    states = {"live": "is about to form again", "ended": "has ended", "closed": "has ended"}
+    if status.phase in ENDS:
+        end = judge(status)
+        return f"run {run} has {'failed' if end.state == 'failed' else 'ended'}: {end.cause}"
+    state = "is about to form again" if status.phase == "live" else "is waiting"
     missing = f"; missing: {', '.join(status.waiting_for)}" if status.waiting_for else ""
     reason = status.reason or "no node has joined"
-    return f"run {run} {states.get(status.phase, 'is waiting')}: {reason}{missing}"
+    return f"run {run} {state}: {reason}{missing}"

@@ -13,7 +13,7 @@ import click
 from rdzv import endpoint, options
 from rdzv.cli import verdict
 from rdzv.cli.admin import Admin
-from rdzv.cli.common import EXIT_FAILED, EXIT_NO_SERVER, Target, exit_code, say
+from rdzv.cli.common import EXIT_FAILED, EXIT_NO_SERVER, Target, each_address, exit_code, say
 from rdzv.cli.doctor import network, node, server
 from rdzv.cli.doctor.finding import Finding
 from rdzv.cli.show import as_json
@@ -75,7 +75,7 @@ def _examine(checklist: _Checklist, target: Target, run: str) -> int:
         return EXIT_FAILED
     with ExitStack() as stack:
         admins, code, shard = {}, EXIT_NO_SERVER, ANY_SHARD
-        for to in server.each_address(endpoint.find(target.server)):
+        for to in each_address(endpoint.find(target.server)):
             group = f"Server {to} at {to.address}" if to.address else f"Server {to}"
             if not checklist.add(group, server.check_path(to, target)):
                 code = EXIT_FAILED if checklist.rows[-1]["check"] == "TLS" else code

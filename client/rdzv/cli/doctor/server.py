@@ -25,21 +25,6 @@ SKEW_S = 5.0
 """The server reports its time only to a second, and NTP keeps clocks far closer than this."""
 
 
-def each_address(listed: list[Endpoint]) -> Iterator[Endpoint]:
-    """One name may stand for all servers. One IPv4 and one IPv6 address are usually one of them."""
-    for to in listed:
-        try:
-            found = socket.getaddrinfo(to.host, to.port, type=socket.SOCK_STREAM)
-        except OSError, ValueError:
-            found = []  # `check_path` explains it.
-        families = (
-            list(dict.fromkeys(str(row[4][0]) for row in found if row[0] == family))
-            for family in (socket.AF_INET, socket.AF_INET6)
-        )
-        hosts = max(families, key=len)
-        yield from [to._replace(address=host) for host in hosts] if len(hosts) > 1 else [to]
-
-
 def check_path(to: Endpoint, target: Target) -> Iterator[Finding]:
     """Check the name, TCP and TLS, up to the first failure."""
     try:
@@ -138,6 +123,8 @@ def refusal(error: RdzvError) -> Finding:
     fix = "Compare the port and the TLS settings with the server's flags, and read its log."
     if "store its state" in cause or "cannot take over" in cause:
         fix = "The port is right. Mend the server's storage; its log has the details."
+    if "unauthenticated refusal" in cause:
+        fix = "Check that this server has the same --token-file as the others."
     return Finding(check, "failed", cause or error.message, fix if cause else error.action)
 
 

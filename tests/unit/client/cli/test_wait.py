@@ -133,7 +133,36 @@ def test_after_a_repair_the_nodes_get_time_to_show_that_their_job_runs(
     status = msg.RunStatus(run="r", phase="ended", phase_age_ms=age_ms)
     gathering = Sighting(before.epoch, msg.RunStatus(run="r", phase="forming"))
     for earlier in (before, gathering):
-        assert _is_older(Sighting(before.epoch + 1, status), earlier) is waits
+        assert _is_older(Sighting(before.epoch + 1, status, at=age_ms / 1000), earlier) is waits
+
+
+@pytest.mark.parametrize("phase", ["ended", "closed"])
+@pytest.mark.parametrize("epoch", [0, 1, 2])
+@pytest.mark.parametrize("has_fence", [False, True])
+def test_an_end_from_long_before_the_job_was_seen_running_is_not_its_own(
+    phase: str, epoch: int, has_fence: bool
+) -> None:
+    status = msg.RunStatus(
+        run="r",
+        phase=phase,
+        fence=msg.Fence(epoch, 2) if has_fence else None,
+        diagnosis=msg.Diagnosis(age_ms=86_400_000),
+    )
+    assert _is_older(Sighting(epoch, status, instance="next", at=10), seen("live", 5))
+
+
+@pytest.mark.parametrize(("age_ms", "older"), [(20_000, True), (1_000, False)])
+def test_a_close_on_a_restored_backup_counts_if_it_is_new(age_ms: int, older: bool) -> None:
+    status = replace(some(seen("closed", 2).status), phase_age_ms=age_ms)
+    assert _is_older(Sighting(1, status, instance="next", at=10), seen("live", 5)) is older
+
+
+def test_a_failure_is_named_as_the_status_names_it(server: FakeServer) -> None:
+    change = msg.HistoryEntry(number=1, at_ms=0, event="end", code="NodeFailed", reason="b failed")
+    found = msg.Diagnosis(code="NodeFailed", change=change)
+    server.runs = {"r": msg.RunStatus(run="r", phase="ended", reason="b rejoined", diagnosis=found)}
+    result = CliRunner().invoke(commands.command, f"--server {server.address} wait r --for ended")
+    assert (result.exit_code, result.output) == (0, "run r has failed: b failed\n")
 
 
 @pytest.mark.parametrize("age_ms", [0, 300_000])
