@@ -13,7 +13,7 @@ and after an interrupt as `drained`.
 from collections.abc import Iterable
 from typing import Any, Self
 
-from rdzv import arguments, operations
+from rdzv import arguments, operations, worker
 from rdzv.base import BaseClient
 from rdzv.credentials import Credentials
 from rdzv.engine.access import ClientAccess
@@ -287,7 +287,7 @@ class Client(BaseClient):
 class Worker:
     """A training process in its agent's generation. Closing it does not affect the run.
 
-    A `with` block that has seen `ended` set raises GenerationEnded in place of a normal end.
+    Outside elastic(), a `with` block that has seen `ended` set raises GenerationEnded at its end.
     """
 
     def __init__(self, environment: WorkerEnvironment) -> None:
@@ -329,7 +329,9 @@ class Worker:
 
     def __exit__(self, _: object, error: BaseException | None, trace: object) -> None:
         g = self.generation
-        cut_short = g.lifetime.was_noticed and g.over.kind != "finished" and not self._engine.closed
+        cut_short = g.lifetime.was_noticed or g.over.kind == "disconnected"
+        # An elastic worker goes on in the next world, and its agent checks that it completes.
+        cut_short &= not (g.over.kind == "finished" or self._engine.closed or worker.is_elastic)
         self.close()
         if cut_short and (error is None or is_success(error)):
             raise GenerationEnded(

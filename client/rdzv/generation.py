@@ -187,7 +187,7 @@ class GenerationState:
     @property
     def waiting(self) -> int:
         """The number of nodes that a rejoin would admit. It is at least 1 after the end."""
-        return self.lifetime.waiting
+        return max(self.lifetime.waiting, int(self.over.is_set()))
 
     @property
     def number(self) -> int:

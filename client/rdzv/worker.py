@@ -21,6 +21,9 @@ TOKEN_LINK = "RDZV_WORKER_TOKEN_LINK"
 """The agent's descriptor of the token file in /proc. It still works after /tmp was cleaned."""
 LEASE, RECONNECT = "RDZV_LEASE_MS", "RDZV_WORKER_RECONNECT_S"
 
+is_elastic = False
+"""This process has called elastic() under an agent, so it may outlive its generation."""
+
 
 @dataclass(frozen=True)
 class WorkerEnvironment:

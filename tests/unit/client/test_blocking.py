@@ -4,7 +4,6 @@ import dataclasses
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import closing
 
@@ -93,6 +92,7 @@ LOOKS: list[Callable[[Generation], object]] = [
     lambda g: g.over.is_set(),
     lambda g: g.ended.wait(0),
     lambda g: g.ended.kind,
+    lambda g: g.waiting,
     lambda g: g.ended.when_set(lambda: None),
 ]
 
@@ -115,14 +115,12 @@ def test_a_worker_that_stops_on_the_end_of_its_generation_is_no_success(
 
 def test_a_worker_that_gave_up_on_its_server_is_no_success(server: FakeServer) -> None:
     server.on(msg.HelloWorker, lambda m: replace(server.welcome(m), view=msg.View(fence=FENCE)))
-    told = threading.Event()
 
     def train() -> None:
         with Worker(dataclasses.replace(environment(server), reconnect_timeout_s=0.05)) as worker:
-            worker.generation.ended.when_set(told.set)
             server.stop_listening()
             server.peers[-1].cut()
-            assert told.wait(PATIENCE_S)
+            assert worker.generation.lifetime.over.wait(PATIENCE_S)
 
     with pytest.raises(GenerationEnded, match="lost contact"):
         train()
@@ -132,6 +130,15 @@ def test_a_worker_that_has_done_its_work_ends_normally(server: FakeServer) -> No
     with Worker(environment(server)) as worker:
         assert not worker.generation.ended
         end(server, worker, "lost")
+
+
+def test_an_elastic_worker_outlives_the_end_that_it_has_seen(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rdzv.worker.is_elastic", True)
+    with Worker(environment(server)) as worker:
+        end(server, worker, "lost")
+        assert worker.generation.ended
 
 
 def test_a_worker_may_wait_for_the_finish_of_its_job(server: FakeServer) -> None:

@@ -102,7 +102,8 @@ def _encode(value: Any, tensors: list[torch.Tensor], where: str) -> object:
         if isinstance(value, kind):
             return [name, [inner(item, index) for index, item in enumerate(value)]]
     for name, mapping in _MAPPINGS.items():
-        if isinstance(value, mapping):
+        # A subclass of dict gets its class back from the original. That of a frozen one cannot.
+        if isinstance(value, mapping) and (isinstance(value, dict) or type(value) is mapping):
             items = [(inner(key, key), inner(item, key)) for key, item in value.items()]
             versions = getattr(value, "__dict__", {}).get("_metadata")  # Keys may be attributes.
             return [name, items, inner(versions, "_metadata")]

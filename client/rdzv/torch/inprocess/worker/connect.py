@@ -19,21 +19,19 @@ from rdzv.torch.inprocess.worker.link import Link
 
 log = logging.getLogger("rdzv")
 
-_called = False
-
 
 def connect(backend: str) -> Link | None:
     """Connect to the agent, or return None if this worker must be restarted like any other."""
-    global _called
     require_main_guard("elastic()")
-    if _called:
+    if worker.is_elastic:
         raise RuntimeError(
             "a process can have only one elastic loop, because a newcomer could not tell which "
             "one the others are in. Keep the phase of the training in a dict"
         )
     if not (address := os.environ.get(channel.VARIABLE)):
         return None
-    _called, os.environ[channel.VARIABLE] = True, ""  # A job that it starts is not the agent's.
+    worker.is_elastic = True
+    os.environ[channel.VARIABLE] = ""  # A job that it starts is not the agent's.
     logs.set_up()
     if foreign := worker.foreign_agent(os.environ):
         log.warning("rdzv: every change will restart the workers: %s", foreign)

@@ -79,15 +79,22 @@ _PEER_IS_GONE = GenerationEnded | BarrierBroken | MinterLost | IdFailed
 
 def is_collective_error(error: BaseException | None, *, wrapped: bool = True) -> bool:
     """Return True if an exception, or its cause, comes from the communication between ranks."""
-    for one in causes(error, only_related=True) if wrapped else [error]:
+    seen: dict[int, bool] = {}
+
+    def is_one(one: BaseException) -> bool:
         # gloo raises plain RuntimeErrors. Most name its source file.
         from_gloo = isinstance(one, RuntimeError) and _GLOO.search(str(one))
         if from_gloo or isinstance(one, dist.DistError | WorldEnded | _PEER_IS_GONE):
             return True
-        inner = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
-        if inner and all(is_collective_error(part, wrapped=wrapped) for part in inner):
-            return True
-    return False
+        if isinstance(one, BaseExceptionGroup) and id(one) not in seen:
+            seen[id(one)] = False  # A part that was raised from its group leads back here.
+            seen[id(one)] = all(map(has_one, one.exceptions))
+        return seen.get(id(one), False)
+
+    def has_one(one: BaseException) -> bool:
+        return any(map(is_one, causes(one, only_related=True) if wrapped else [one]))
+
+    return error is not None and has_one(error)
 
 
 def describe(error: BaseException) -> str:

@@ -83,6 +83,11 @@ def test_a_value_that_would_need_pickle_is_named() -> None:
         packing.pack({"hooks": [1, lambda: 0]}, "state")
 
 
+def test_a_frozen_dict_that_would_lose_its_class_is_refused() -> None:
+    with pytest.raises(TypeError, match="which is a Config"):
+        packing.pack(type("Config", (frozendict,), {})(), "state")
+
+
 def test_default_dicts_and_named_tuples_keep_their_types(monkeypatch: pytest.MonkeyPatch) -> None:
     value = [defaultdict(list, loss=[0.5]), packing.Packed(b"x", [])]
     assert repr(sent(value, monkeypatch)) == repr(value)

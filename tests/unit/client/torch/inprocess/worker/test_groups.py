@@ -47,6 +47,11 @@ def test_the_loss_of_a_peer_is_told_from_a_mistake_of_the_script() -> None:
     assert not is_collective_error(kept)
     kept.__cause__ = broken
     assert is_collective_error(kept)
+    unwrapped = KeyError()
+    unwrapped.__cause__ = ExceptionGroup("tasks", [unwrapped])
+    assert not is_collective_error(unwrapped)
+    unwrapped.__context__ = broken
+    assert is_collective_error(unwrapped.__cause__)
     assert not is_collective_error(errors.BarrierMismatch("the members differ"))
     assert not is_collective_error(RuntimeError("out of memory"))
 
