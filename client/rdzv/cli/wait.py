@@ -91,6 +91,7 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
     """Return the exit code and the message. After the first answer, outages are waited out."""
     deadline, pause_s = time.monotonic() + timeout_s, PAUSE_MIN_S
     before: Sighting | None = None
+    last: Sighting | None = None  # Unlike `before`, this may show an earlier job.
     had_nodes, refusals, asked = False, set[str](), target
     while True:
         absent_since = math.inf  # No node can come back during an outage.
@@ -106,7 +107,7 @@ def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, s
                         server.epoch, status, instance=server.instance, at=time.monotonic()
                     )
                     code, text = verdict(goal, before, now), _describe(run, status)
-                    older = _is_older(now, before)
+                    older, last = _is_older(now, before) and not _is_new_close(now, last), now
                     had_nodes |= status is not None and status.phase != "idle"
                     absent = had_nodes and (status is None or older)
                     absent_since = min(absent_since, now.at) if absent else math.inf
@@ -186,6 +187,13 @@ def _is_older(now: Sighting, before: Sighting | None) -> bool:
         may_return = queued or new.phase_age_ms < RETURN_MS[Reason.STATE_LOST.code]
         return before.epoch != now.epoch and may_return
     return is_behind
+
+
+def _is_new_close(now: Sighting, last: Sighting | None) -> bool:
+    """The history of a run that had ended already does not say when it was closed."""
+    if last is None or last.status is None or now.status is None or last.instance != now.instance:
+        return False
+    return now.status.phase == "closed" != last.status.phase
 
 
 def _age_ms(status: RunStatus) -> int:

@@ -2,8 +2,8 @@
 
 Servers that share state have the same epoch and the same leader. With unrelated servers or copies,
 each node would use the first one it reaches, and the job would split into several worlds. Each
-shard has an epoch of its own, so the question names the run, or else the first shard. The same
-question finds the successor of a silent leader.
+shard has an epoch of its own, so a node's question names its run. The same question finds the
+successor of a silent leader.
 """
 
 import contextlib
@@ -19,10 +19,12 @@ from rdzv.engine.access import ClientAccess
 from rdzv.engine.resolver import Resolver
 from rdzv.engine.transport import READ_BYTES
 from rdzv.session.session import ClientSession
-from rdzv_proto.messages import HelloAdmin, Welcome
+from rdzv_proto.messages import ANY_SHARD, HelloAdmin, Welcome
 
 TIMEOUT_S = 1.0
 """The timeout per server. One of them may be down, and it must not delay the start for long."""
+
+COPIES = "lead on separate copies of one state"
 
 ACTION = (
     "Name only one of them, or start all of them with the same --state etcd://HOST:PORT/PREFIX."
@@ -37,8 +39,7 @@ def fetch(
     Servers that redirect have their leader's epoch.
     """
     found = dict(_welcomes(endpoints, access, run, resolver))
-    # A failover between two greetings looks like two copies, but only once.
-    if len({welcome.epoch for welcome in found.values()}) == 1 and conflict(found):
+    if COPIES in conflict(found):  # A failover between two greetings looks like that, but once.
         found = dict(_welcomes(found, access, run, resolver))
     return {one: welcome.epoch for one, welcome in found.items()}, conflict(found)
 
@@ -72,16 +73,23 @@ def _welcomes(
 
 
 def conflict(found: dict[Endpoint, Welcome]) -> str:
-    """Return an error message if these welcomes come from several leaders, or an empty string."""
+    """Return an error message if a shard has several leaders, or else an empty string."""
+    same_count = len({welcome.shards for welcome in found.values()}) == 1
+    shards: dict[int, dict[Endpoint, Welcome]] = {}
+    for one, welcome in found.items():
+        shards.setdefault(welcome.shard if same_count else 0, {})[one] = welcome
+    return next(filter(None, map(_conflict_in_shard, shards.values())), "")
+
+
+def _conflict_in_shard(found: dict[Endpoint, Welcome]) -> str:
     if len({welcome.epoch for welcome in found.values()}) > 1:
-        fault = "share no state"
-        marks = [f"epoch {welcome.epoch}" for welcome in found.values()]
+        fault, marks = "share no state", [f"epoch {one.epoch}" for one in found.values()]
     elif len({welcome.instance for welcome in found.values()}) > 1:
-        fault = "lead on separate copies of one state"
-        marks = [f"instance {welcome.instance}" for welcome in found.values()]
+        fault, marks = COPIES, [f"instance {one.instance}" for one in found.values()]
     else:
         return ""
-    servers = " and ".join(f"{one} ({mark})" for one, mark in zip(found, marks, strict=True))
+    names = [f"{one} at {one.address}" if one.address else str(one) for one in found]
+    servers = " and ".join(f"{name} ({mark})" for name, mark in zip(names, marks, strict=True))
     return f"the servers {servers} {fault}, so the job could split into two worlds"
 
 
@@ -90,7 +98,7 @@ def _greet(
 ) -> ClientSession:
     began = time.monotonic()
     rng = random.Random(0)  # nosec B311 (no retries)
-    hello = HelloAdmin(client=options.CLIENT, run=run, shard=None if run else 0)
+    hello = HelloAdmin(client=options.CLIENT, run=run, shard=None if run else ANY_SHARD)
     session = ClientSession(hello, rng, began)
     # The real attempt meets the same errors, and reports them.
     with (

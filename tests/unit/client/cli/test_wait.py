@@ -157,6 +157,16 @@ def test_a_close_on_a_restored_backup_counts_if_it_is_new(age_ms: int, older: bo
     assert _is_older(Sighting(1, status, instance="next", at=10), seen("live", 5)) is older
 
 
+def test_the_close_of_a_restored_earlier_job_ends_the_wait(server: FakeServer) -> None:
+    old = msg.Diagnosis(age_ms=86_400_000)
+    course = [seen("live", 5), seen("ended", 2), seen("closed", 2)]
+    answers = [msg.Runs(runs=[replace(some(one.status), diagnosis=old)]) for one in course]
+    server.on(msg.ListRuns, lambda _: answers.pop(0) if answers[1:] else answers[0])
+    line = f"--server {server.address} wait r --for ended --timeout 30"
+    assert CliRunner().invoke(commands.command, line).exit_code == 0
+    assert len(answers) == 1
+
+
 def test_a_failure_is_named_as_the_status_names_it(server: FakeServer) -> None:
     change = msg.HistoryEntry(number=1, at_ms=0, event="end", code="NodeFailed", reason="b failed")
     found = msg.Diagnosis(code="NodeFailed", change=change)

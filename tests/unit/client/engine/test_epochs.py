@@ -32,6 +32,15 @@ def test_only_different_leaders_are_a_conflict() -> None:
     assert "a:29500 (instance x) and b:29500 (instance y) lead on separate copies" in copies
 
 
+def test_each_shard_has_a_leader_of_its_own() -> None:
+    a, b, c = parse("a,b,c")
+    zero, one = (replace(welcome(7 + n, f"x{n}"), shard=n, shards=2) for n in range(2))
+    assert not epochs.conflict({a: zero, b: one})
+    assert epochs.COPIES in epochs.conflict({a: zero, b: one, c: replace(one, instance="left")})
+    unsharded = c._replace(address="10.0.0.3")
+    assert "c:29500 at 10.0.0.3 (epoch 1)" in epochs.conflict({b: one, unsharded: welcome(1, "y")})
+
+
 @pytest.mark.parametrize(("later", "splits"), [("old", True), ("new", False)])
 def test_a_failover_between_two_greetings_is_no_conflict(
     monkeypatch: pytest.MonkeyPatch, later: str, splits: bool
