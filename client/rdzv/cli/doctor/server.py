@@ -1,6 +1,7 @@
 """Checks the way to one server layer by layer, and then the server's own health."""
 
 import contextlib
+import re
 import socket
 import ssl
 import time
@@ -123,7 +124,7 @@ def refusal(error: RdzvError) -> Finding:
     fix = "Compare the port and the TLS settings with the server's flags, and read its log."
     if "store its state" in cause or "cannot take over" in cause:
         fix = "The port is right. Mend the server's storage; its log has the details."
-    if "unauthenticated refusal" in cause:
+    elif re.search("unauthenticated refusal: this server (stands by|does not lead)", cause):
         fix = "Check that this server has the same --token-file as the others."
     return Finding(check, "failed", cause or error.message, fix if cause else error.action)
 

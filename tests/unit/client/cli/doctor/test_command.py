@@ -12,6 +12,8 @@ from msgspec.structs import replace
 from rdzv import interfaces
 from rdzv.cli import commands
 from rdzv.cli.doctor.node import check_node
+from rdzv.cli.doctor.server import refusal
+from rdzv.errors import ConnectionLost
 from rdzv_proto.messages import WorkersUp
 from tests.kit.fleet import Fleet
 from tests.unit.client.certificates import DAY, NOW, Authority, server_context
@@ -150,3 +152,11 @@ def test_the_authority_that_the_server_uses_is_checked_although_a_newer_one_is_t
             rows = json.loads(CliRunner().invoke(commands.command, line).output)["checks"]
         results.append([row["result"] for row in rows if row["check"] == "TLS"])
     assert results == [["ok", "warning"], ["ok"]]
+
+
+@pytest.mark.parametrize(("text", "blames"), [("this server stands by", True), ("full", False)])
+def test_a_standby_that_cannot_prove_its_redirect_lacks_the_tokens(text: str, blames: bool) -> None:
+    error = ConnectionLost(
+        f"cannot reach it; last error: a sent an unauthenticated refusal: {text}"
+    )
+    assert ("--token-file" in refusal(error).fix) is blames
