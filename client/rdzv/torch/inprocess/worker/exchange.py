@@ -35,7 +35,7 @@ TORN = -2
 UNSENDABLE = -3
 """The checkpoint has brought something that cannot be sent."""
 
-EXCHANGE_FORMAT = 13
+EXCHANGE_FORMAT = 14
 """Raise this with any change to the collectives that begin a world, to the agents' barriers, or to
 what they carry. Nodes that disagree on those abort or await each other. Only the first collective,
 which compares this, and the barrier before it never change.

@@ -120,6 +120,7 @@ FORMATS[13] = FORMATS[12] | {
     "at the start": FORMATS[12]["at the start"].replace("gather 7", "gather 8"),
     "fields": [FORMATS[12]["fields"][0] + " doubted", *FORMATS[12]["fields"][1:]],
 }
+FORMATS[14] = FORMATS[13] | {"sent as text": ["complex", *FORMATS[13]["sent as text"]]}
 
 
 class Survivor(Courier):
