@@ -295,7 +295,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     change: HistoryEntry | None = None
     """The latest start, restart or end."""
     age_ms: Ms = 0
-    """The time since that change began, or since the next restart was announced."""
+    """The time since that change began, the next restart was announced, or the run was closed."""
     left_ms: Ms | None = None
     """The time until the last call ends, or else until the first node gives up."""
     ready: Count = 0

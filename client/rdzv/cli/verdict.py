@@ -96,7 +96,7 @@ def diagnosis(run: msg.RunStatus) -> msg.Diagnosis:
 def judge(run: msg.RunStatus) -> Verdict:
     found = diagnosis(run)
     reason = REASONS.get(found.code)
-    state, age_ms = _state(run, reason), _age_ms(run)
+    state, age_ms = _state(run, reason), state_age_ms(run)
     active = run.phase in ("forming", "last_call", "live")
     age = show.duration(max(age_ms, 1_000))
     fault = history.network_fault(found.change) if reason in _CONNECTING else ""
@@ -130,7 +130,8 @@ def by_trouble(runs: Sequence[msg.RunStatus]) -> list[tuple[msg.RunStatus, Verdi
     def urgency(row: tuple[msg.RunStatus, Verdict]) -> tuple[int, int, int]:
         run, verdict = row
         state = 0 if verdict.group == "ended" else _STATES.index(verdict.state)
-        return GROUPS.index(verdict.group), state, -run.members if verdict.nodes else _age_ms(run)
+        order = -run.members if verdict.nodes else state_age_ms(run)
+        return GROUPS.index(verdict.group), state, order
 
     return sorted(((run, judge(run)) for run in runs), key=urgency)
 
@@ -150,7 +151,8 @@ def _state(run: msg.RunStatus, reason: Reason | None) -> str:
     return "paused" if change.pause else "restarting"
 
 
-def _age_ms(run: msg.RunStatus) -> int:
+def state_age_ms(run: msg.RunStatus) -> int:
+    """The age of a phase may begin again when the server restarts, but that of the history not."""
     found = diagnosis(run)
     if found.change is None:
         return run.phase_age_ms

@@ -3,6 +3,7 @@
 import math
 import sys
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
 from typing import NamedTuple
@@ -22,7 +23,7 @@ from rdzv.cli.common import (
     exit_code,
     say,
 )
-from rdzv.cli.verdict import judge
+from rdzv.cli.verdict import judge, state_age_ms
 from rdzv.errors import RdzvError, RequestTimeout, Unauthenticated, UnknownRun, Unreachable
 from rdzv_proto.limits import DURATION_MS_MAX
 from rdzv_proto.messages import RunStatus
@@ -59,6 +60,48 @@ class Sighting(NamedTuple):
     at: float = 0.0
     """The monotonic time of the answer."""
 
+    def has_restarted_since(self, before: Sighting) -> bool:
+        return (self.epoch, self.instance) != (before.epoch, before.instance)
+
+
+class _Watch:
+    """Follows one job through the server's answers. Its run id may show earlier jobs too."""
+
+    def __init__(self, run: str, goal: str) -> None:
+        self._run, self._goal = run, goal
+        self.before: Sighting | None = None
+        """The last answer that counts."""
+        self._had_nodes = False
+        self._absent_since = math.inf
+
+    @property
+    def is_absent(self) -> bool:
+        """The job was seen, but the last answer does not have it."""
+        return self._absent_since < math.inf
+
+    def interrupted(self) -> None:
+        """No node can come back during an outage, so their time begins again."""
+        self._absent_since = math.inf
+
+    def see(self, now: Sighting, read_only: Callable[[], str]) -> tuple[int | None, str]:
+        """Return the exit code if the wait is over, and the message."""
+        run, status, before = self._run, now.status, self.before
+        older = _is_older(now, before)
+        self._had_nodes |= status is not None and status.phase != "idle"
+        absent = self._had_nodes and (status is None or older)
+        self._absent_since = min(self._absent_since, now.at) if absent else math.inf
+        if self._goal == "ended" and now.at - self._absent_since > ABSENT_S_MAX:
+            return EXIT_NO_RUN, f"the server has lost run {run}, and no node came back"
+        if older:
+            return None, f"the server was repaired or restored; run {run} has not come back"
+        code, text = verdict(self._goal, before, now), _describe(run, status)
+        if code is not None and (why := read_only()):
+            # The nodes have not been told, and a restart would undo it.
+            self.before = before or Sighting(now.epoch, None, unstored=True)
+            return None, f"{text}, but the server cannot store its state: {why}"
+        self.before = now
+        return code, text
+
 
 @click.command()
 @click.argument("run")
@@ -90,50 +133,37 @@ def wait(target: Target, run: str, goal: str, timeout_s: float) -> None:
 def _poll(target: Target, run: str, goal: str, timeout_s: float) -> tuple[int, str]:
     """Return the exit code and the message. After the first answer, outages are waited out."""
     deadline, pause_s = time.monotonic() + timeout_s, PAUSE_MIN_S
-    before: Sighting | None = None
-    last: Sighting | None = None  # Unlike `before`, this may show an earlier job.
-    had_nodes, refusals, asked = False, set[str](), target
+    watch, refusals, asked = _Watch(run, goal), set[str](), target
     while True:
-        absent_since = math.inf  # No node can come back during an outage.
+        watch.interrupted()
         try:
-            with closing(_connect(asked, run, again=before is not None)) as admin:
+            with closing(_connect(asked, run, again=watch.before is not None)) as admin:
                 while True:
-                    try:
-                        status = admin.runs(run, DURATION_MS_MAX if goal == "ended" else 0)[0]
-                    except UnknownRun:
-                        status = None
-                    server = admin.welcome
-                    now = Sighting(
-                        server.epoch, status, instance=server.instance, at=time.monotonic()
-                    )
-                    code, text = verdict(goal, before, now), _describe(run, status)
-                    older, last = _is_older(now, before) and not _is_new_close(now, last), now
-                    had_nodes |= status is not None and status.phase != "idle"
-                    absent = had_nodes and (status is None or older)
-                    absent_since = min(absent_since, now.at) if absent else math.inf
-                    if goal == "ended" and now.at - absent_since > ABSENT_S_MAX:
-                        return EXIT_NO_RUN, f"the server has lost run {run}, and no node came back"
-                    if older:
-                        code, now = None, before or now
-                        text = f"the server was repaired or restored; run {run} has not come back"
-                    elif code is not None:
-                        if not (why := admin.status()[0].read_only):
-                            return code, text
-                        # The nodes have not been told, and a restart would undo it.
-                        now = before or Sighting(now.epoch, None, unstored=True)
-                        text += f", but the server cannot store its state: {why}"
+                    now = _look(admin, run, goal)
+                    code, text = watch.see(now, lambda: admin.status()[0].read_only)
+                    if code is not None:
+                        return code, text
                     if (left_s := deadline - time.monotonic()) <= 0:
                         return EXIT_TIMEOUT, f"after {timeout_s:g} s, {text}"
                     time.sleep(min(pause_s, left_s))
-                    before, pause_s = now, min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
-                    if absent and (moved := _find_elsewhere(target, run)):
+                    pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
+                    if watch.is_absent and (moved := _find_elsewhere(target, run)):
                         asked = moved
                         break
         except (Unreachable, RequestTimeout, Unauthenticated) as error:
-            if before is None or time.monotonic() >= deadline:
+            if watch.before is None or time.monotonic() >= deadline:
                 return exit_code(error), str(error)
             asked = target
             time.sleep(_pause_after(error, refusals))
+
+
+def _look(admin: Admin, run: str, goal: str) -> Sighting:
+    try:
+        status = admin.runs(run, DURATION_MS_MAX if goal == "ended" else 0)[0]
+    except UnknownRun:
+        status = None
+    server = admin.welcome
+    return Sighting(server.epoch, status, instance=server.instance, at=time.monotonic())
 
 
 def _find_elsewhere(target: Target, run: str) -> Target | None:
@@ -173,8 +203,8 @@ def _is_older(now: Sighting, before: Sighting | None) -> bool:
     if before is None or new is None or new.phase not in ENDS:
         return False
     ours, theirs = None if old is None else old.fence, new.fence
-    ended_at = now.at - _age_ms(new) / 1000
-    restarted = (before.epoch, before.instance) != (now.epoch, now.instance)
+    ended_at = now.at - state_age_ms(new) / 1000
+    restarted = now.has_restarted_since(before)
     # A repair drops the generation. Then, or in another epoch, only time tells which job this was.
     is_numbered = ours is not None and theirs is not None and ours.epoch == theirs.epoch
     if restarted and not is_numbered and old and ended_at < before.at - CLOCKS_DIFFER_S:
@@ -189,19 +219,6 @@ def _is_older(now: Sighting, before: Sighting | None) -> bool:
     return is_behind
 
 
-def _is_new_close(now: Sighting, last: Sighting | None) -> bool:
-    """The history of a run that had ended already does not say when it was closed."""
-    if last is None or last.status is None or now.status is None or last.instance != now.instance:
-        return False
-    return now.status.phase == "closed" != last.status.phase
-
-
-def _age_ms(status: RunStatus) -> int:
-    """The age of a close begins again with each restart, but that of its history does not."""
-    found = status.diagnosis
-    return max(status.phase_age_ms, found.age_ms if found else 0)
-
-
 def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
     """Return the exit code if the wait is over. `before` is the previous answer."""
     old, new = None if before is None else before.status, now.status
@@ -209,8 +226,7 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
         if before is None:
             return EXIT_NO_RUN if goal == "ended" else None
         # Nodes come back to a new server that lacks their run. Otherwise it forgot an ended run.
-        is_new = (before.epoch, before.instance) != (now.epoch, now.instance)
-        if is_new or old is None or old.phase in ("ended", "idle"):
+        if now.has_restarted_since(before) or old is None or old.phase in ("ended", "idle"):
             return None
         return 0 if goal == "ended" else EXIT_FAILED
     return_ms = 0 if new.diagnosis is None else RETURN_MS.get(new.diagnosis.code, 0)

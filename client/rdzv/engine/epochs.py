@@ -24,8 +24,6 @@ from rdzv_proto.messages import ANY_SHARD, HelloAdmin, Welcome
 TIMEOUT_S = 1.0
 """The timeout per server. One of them may be down, and it must not delay the start for long."""
 
-COPIES = "lead on separate copies of one state"
-
 ACTION = (
     "Name only one of them, or start all of them with the same --state etcd://HOST:PORT/PREFIX."
 )
@@ -39,7 +37,8 @@ def fetch(
     Servers that redirect have their leader's epoch.
     """
     found = dict(_welcomes(endpoints, access, run, resolver))
-    if COPIES in conflict(found):  # A failover between two greetings looks like that, but once.
+    # A failover between two greetings looks like a copy, but only once.
+    if any(map(_are_copies, _by_shard(found))):
         found = dict(_welcomes(found, access, run, resolver))
     return {one: welcome.epoch for one, welcome in found.items()}, conflict(found)
 
@@ -74,18 +73,28 @@ def _welcomes(
 
 def conflict(found: dict[Endpoint, Welcome]) -> str:
     """Return an error message if a shard has several leaders, or else an empty string."""
+    return next(filter(None, map(_conflict_in_shard, _by_shard(found))), "")
+
+
+def _by_shard(found: dict[Endpoint, Welcome]) -> Iterable[dict[Endpoint, Welcome]]:
     same_count = len({welcome.shards for welcome in found.values()}) == 1
     shards: dict[int, dict[Endpoint, Welcome]] = {}
     for one, welcome in found.items():
         shards.setdefault(welcome.shard if same_count else 0, {})[one] = welcome
-    return next(filter(None, map(_conflict_in_shard, shards.values())), "")
+    return shards.values()
+
+
+def _are_copies(found: dict[Endpoint, Welcome]) -> bool:
+    epochs = {welcome.epoch for welcome in found.values()}
+    return len(epochs) == 1 and len({welcome.instance for welcome in found.values()}) > 1
 
 
 def _conflict_in_shard(found: dict[Endpoint, Welcome]) -> str:
-    if len({welcome.epoch for welcome in found.values()}) > 1:
+    if _are_copies(found):
+        fault = "lead on separate copies of one state"
+        marks = [f"instance {one.instance}" for one in found.values()]
+    elif len({welcome.epoch for welcome in found.values()}) > 1:
         fault, marks = "share no state", [f"epoch {one.epoch}" for one in found.values()]
-    elif len({welcome.instance for welcome in found.values()}) > 1:
-        fault, marks = COPIES, [f"instance {one.instance}" for one in found.values()]
     else:
         return ""
     names = [f"{one} at {one.address}" if one.address else str(one) for one in found]

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from rdzv_proto import limits
 from rdzv_proto.auth import Grant
-from rdzv_proto.messages import Diagnosis
+from rdzv_proto.messages import Diagnosis, HistoryEntry
 from rdzv_proto.names import label
 from rdzv_proto.reasons import Reason
 from rdzv_server.core.rules import generations, launches, missing, refused_nodes, roster
@@ -54,7 +54,8 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
     )
     if run is None or not (run.forming or run.live):
         if change is not None:
-            return replace(found, code=change.code)
+            close = _close(tables, run) or change
+            return replace(found, code=change.code, age_ms=max(0, tables.wall_ms - close.at_ms))
         return found if run is None or run.policy is None else replace(found, code="")
     if run.live is None:
         reason, late = _while_forming(tables, run)
@@ -84,6 +85,14 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         missing_from=source if absent else "",
         similar=[missing.hint(other) for other in similar if grant.covers(other.id)],
     )
+
+
+def _close(tables: Tables, run: Run | None) -> HistoryEntry | None:
+    """Return the entry of a closed run's close. Its job may have ended long before."""
+    if run is None or run.phase is not Phase.CLOSED:
+        return None
+    newest = islice(reversed(tables.histories.of_run[run.id].entries.values()), RECENT_MAX)
+    return next((entry for entry in newest if entry.code == Reason.CLOSED.code), None)
 
 
 def _while_forming(tables: Tables, run: Run) -> tuple[Reason, list[str]]:

@@ -39,6 +39,9 @@ DROPPED = [
     for age_ms in (3_000, 16_000)
 ]
 
+END = msg.HistoryEntry(number=1, at_ms=0, event="end", code="Finished", reason="it finished")
+YESTERDAY = msg.Diagnosis(change=END, age_ms=86_400_000)
+
 COURSES = {
     "returns after a proxy's restart": ("ended", [DROPPED[0], seen("live", 2)], None),
     "is killed": ("ended", [seen("live"), *DROPPED], 0),
@@ -146,7 +149,7 @@ def test_an_end_from_long_before_the_job_was_seen_running_is_not_its_own(
         run="r",
         phase=phase,
         fence=msg.Fence(epoch, 2) if has_fence else None,
-        diagnosis=msg.Diagnosis(age_ms=86_400_000),
+        diagnosis=YESTERDAY,
     )
     assert _is_older(Sighting(epoch, status, instance="next", at=10), seen("live", 5))
 
@@ -158,9 +161,12 @@ def test_a_close_on_a_restored_backup_counts_if_it_is_new(age_ms: int, older: bo
 
 
 def test_the_close_of_a_restored_earlier_job_ends_the_wait(server: FakeServer) -> None:
-    old = msg.Diagnosis(age_ms=86_400_000)
-    course = [seen("live", 5), seen("ended", 2), seen("closed", 2)]
-    answers = [msg.Runs(runs=[replace(some(one.status), diagnosis=old)]) for one in course]
+    course = [
+        (seen("live", 5), None),
+        (seen("ended", 2), YESTERDAY),
+        (seen("closed", 2), replace(YESTERDAY, age_ms=0)),
+    ]
+    answers = [msg.Runs(runs=[replace(some(one.status), diagnosis=why)]) for one, why in course]
     server.on(msg.ListRuns, lambda _: answers.pop(0) if answers[1:] else answers[0])
     line = f"--server {server.address} wait r --for ended --timeout 30"
     assert CliRunner().invoke(commands.command, line).exit_code == 0

@@ -429,3 +429,16 @@ def test_the_old_refusals_of_a_run_are_forgotten_with_it(lab: Lab) -> None:
     assert RUN in lab.core.tables.strangers.run_ids()
     lab.advance(lab.core.tables.settings.run_keep_s + 1)
     assert RUN not in lab.core.tables.strangers.run_ids()
+
+
+def test_a_closed_run_is_as_old_as_its_close_and_a_reopened_one_as_its_end() -> None:
+    lab = Lab(durable=True)
+    lab.world("a")[0].leave("failed")
+    lab.advance(100)
+    lab.send(lab.admin(), 2, msg.CloseRun(run=RUN))
+    lab.advance(5)
+    assert found(lab).age_ms == pytest.approx(5_000, abs=10)
+    lab.restart(after_s=2)
+    assert found(lab).age_ms == pytest.approx(7_000, abs=10)
+    lab.send(lab.admin(), 2, msg.ReopenRun(run=RUN))
+    assert found(lab).age_ms == pytest.approx(107_000, abs=10)
