@@ -61,7 +61,8 @@ class Snapshotter:
         new = files.temporary(self._path)
         try:
             self._check_in_place()
-            if schema.read_meta(self._source) == self._copied:
+            # SQLite reports a read error as damage too, and that may have passed.
+            if schema.read_meta(self._source) == self._copied and not self._damaged.is_set():
                 return
             files.remove([new])
             try:

@@ -515,6 +515,17 @@ def test_a_commit_reports_a_bad_page(store: sqlite.SqliteStore, tmp_path: Path) 
         assert again.damaged.is_set()
 
 
+def test_an_idle_server_takes_back_the_alarm_of_a_passing_read_error(
+    store: sqlite.SqliteStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(schema, "read_meta", Mock(side_effect=schema.DamageError("a bad read")))
+        take_snapshot(store)
+    assert store.damaged.is_set()
+    take_snapshot(store)
+    assert not store.damaged.is_set()
+
+
 def test_a_snapshot_reports_a_bad_free_list(store: sqlite.SqliteStore, tmp_path: Path) -> None:
     store.commit(dict.fromkeys(MANY))
     store.close()
