@@ -87,7 +87,11 @@ class Reason(enum.Enum):
     STARTED = ("The first node of a job joined.",)
     NODE_LOST = (
         "A node's connection closed and did not come back.",
-        "Unless it was refused, it was probably killed. Read the scheduler's and its kernel's log.",
+        "It was probably killed. Read the scheduler's and its kernel's log.",
+    )
+    NODE_REFUSED = (
+        "A node lost its connection. Then its token, or a certificate from its address, failed.",
+        "Check its credentials with `rdzv doctor`. By default the node tries for five minutes.",
     )
     NODE_SILENT = (
         "A node sent no heartbeat for its whole lease.",

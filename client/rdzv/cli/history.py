@@ -36,6 +36,7 @@ _FOR_PROGRAMS = re.compile(
 _HEADLINES = {
     Reason.STARTED.code: "the first node came",
     Reason.NODE_LOST.code: "{} lost: connection gone",
+    Reason.NODE_REFUSED.code: "{} lost: bad credentials",
     Reason.NODE_SILENT.code: "{} lost: it went silent",
     Reason.NODE_LEFT.code: "{} left",
     Reason.NODE_DRAINED.code: "{} was drained",

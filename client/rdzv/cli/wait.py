@@ -35,10 +35,11 @@ PAUSE_MIN_S, PAUSE_MAX_S, PAUSE_GROWTH = 0.05, 1.0, 1.3
 RETURN_MS = {
     Reason.STATE_LOST.code: 300_000,
     Reason.NODE_SILENT.code: 300_000,
+    Reason.NODE_REFUSED.code: 300_000,
     Reason.NODE_LOST.code: 15_000,
 }
-"""How long a run that ended for this reason may come back. After a repair or a silence, that is as
-long as nodes try by default. A closed connection usually means a kill, but proxies restart too.
+"""How long a run that ended for this reason may come back. Nodes try for five minutes by default.
+A closed connection usually means a kill, but proxies restart too.
 """
 
 ENDS = ("ended", "closed")
@@ -121,8 +122,8 @@ def wait(target: Target, run: str, goal: str, timeout_s: float) -> None:
     exist yet. The exit code is 1 if it fails or is closed instead, and 124 after the timeout.
 
     A run has ended when it finished, failed or was closed. The output says which. If its last
-    node only fell silent, that node gets five minutes to come back. If only its connection
-    closed, it gets 15 s.
+    node only fell silent or its credentials were refused, that node gets five minutes to come
+    back. If only its connection closed, it gets 15 s.
     """
     options.checked(run, "run id")
     code, text = _poll(target, run, goal, timeout_s)
@@ -235,14 +236,25 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
     if goal == "ended":
         return 0 if new.phase in ENDS else None
     if new.phase == "ended":
-        if before is None or (old is not None and (old.phase, old.fence) == ("ended", new.fence)):
-            return None  # This is an earlier job under the same run id.
+        if before is None or _is_still_queued(before, now, new):
+            return None
         # A short job fits between two answers.
         ran = old is None or old.fence != new.fence or old.phase == "live"
         return 0 if ran and new.ended is not None and new.ended.kind == "finished" else EXIT_FAILED
     if new.phase == "closed":
         return EXIT_FAILED
     return 0 if new.phase == "live" and not new.changing and not _disconnected(new) else None
+
+
+def _is_still_queued(before: Sighting, now: Sighting, end: RunStatus) -> bool:
+    """True if the job has not come yet, and `end` is that of an earlier one with its run id."""
+    old = before.status
+    if old is not None and (old.phase, old.fence) == ("ended", end.fence):
+        return True
+    has_come = before.unstored if old is None else old.phase not in ("ended", "idle")
+    # A repair drops the fence, and a restored state may show any earlier job.
+    is_new = end.fence is not None and now.at - state_age_ms(end) / 1000 >= before.at
+    return now.has_restarted_since(before) and not (has_come or is_new)
 
 
 def _disconnected(status: RunStatus) -> list[str]:

@@ -39,7 +39,9 @@ _CAUSES = _DEPARTURES | {
 }
 _PLANNED = (Reason.NODE_DRAINED.code, Reason.NODES_ADDED.code)
 _ECHOES = (Reason.WORKERS_RESTARTED.code, Reason.REGROUPED.code)
-_DEPARTED = frozenset(reason.code for reason in (*_DEPARTURES.values(), Reason.NODE_SILENT))
+_DEPARTED = frozenset(
+    reason.code for reason in (*_DEPARTURES.values(), Reason.NODE_SILENT, Reason.NODE_REFUSED)
+)
 
 
 def started(tables: Tables, run: Run, session: Session) -> None:
@@ -117,13 +119,20 @@ def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
             return
         echo = "" if entry.node == node else f"; {entry.node} noticed it first"
         entry = replace(entry, reason=ended.reason + echo + _exited(run.generation), node=node)
-    hung_up = session.suspect and session.seen_since_start and not session.cut_off
-    refused = (session.suspect and session.locked_out) or certificate_of(tables, session)
-    silent = ended.kind == "lost" and not (hung_up or refused)
     # A node whose restart was refused leaves in good order, but its workers have failed.
-    kind = "failed" if ended.kind == "drained" and member.gave_up and run.failure else ended.kind
-    code = (Reason.NODE_SILENT if silent else _DEPARTURES[kind]).code
+    failed = ended.kind == "drained" and member.gave_up and run.failure
+    code = (Reason.NODE_FAILED if failed else _departure(tables, session, ended)).code
     _write(tables, run.id, replace(entry, code=code, noticed_ms=max(0, noticed_ms)))
+
+
+def _departure(tables: Tables, session: Session, ended: Ended) -> Reason:
+    """Tell a node that is probably dead from one that may come back."""
+    if ended.kind != "lost":
+        return _DEPARTURES[ended.kind]
+    if (session.suspect and session.locked_out) or certificate_of(tables, session):
+        return Reason.NODE_REFUSED
+    hung_up = session.suspect and session.seen_since_start and not session.cut_off
+    return Reason.NODE_LOST if hung_up else Reason.NODE_SILENT
 
 
 def _broke_meanwhile(
@@ -131,7 +140,7 @@ def _broke_meanwhile(
 ) -> None:
     """Add the first fault to a planned change. If the job ends now, that fault is the cause."""
     if ended.kind in ("lost", "failed") and member.drain is None and not run.broke_meanwhile:
-        run.broke_meanwhile = (_DEPARTURES[ended.kind], ended.reason)
+        run.broke_meanwhile = (_departure(tables, member.session, ended), ended.reason)
         _write(tables, run.id, replace(entry, reason=f"{entry.reason}; meanwhile {ended.reason}"))
 
 

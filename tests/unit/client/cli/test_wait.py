@@ -41,8 +41,16 @@ DROPPED = [
 
 END = msg.HistoryEntry(number=1, at_ms=0, event="end", code="Finished", reason="it finished")
 YESTERDAY = msg.Diagnosis(change=END, age_ms=86_400_000)
+REFUSED = Sighting(1, replace(some(DROPPED[1].status), diagnosis=msg.Diagnosis(code="NodeRefused")))
+RESTORED = Sighting(1, replace(some(seen("ended").status), diagnosis=YESTERDAY), instance="new")
 
 COURSES = {
+    "returns with a mended token": ("ended", [seen("live"), REFUSED, seen("ended", 2)], 0),
+    "is queued during a repair": ("live", [seen("ended"), REPAIRED[1], seen("live", 2)], 0),
+    "is queued during a restore": ("live", [seen("ended", 2), RESTORED, seen("live", 3)], 0),
+    "had no run before a restore": ("live", [ABSENT, RESTORED, RESTORED, seen("live", 3)], 0),
+    "fits into a restart": ("live", [seen("ended"), seen("ended", 2)._replace(instance="new")], 0),
+    "gathered before a repair": ("live", [seen("forming"), REPAIRED[1]], 1),
     "returns after a proxy's restart": ("ended", [DROPPED[0], seen("live", 2)], None),
     "is killed": ("ended", [seen("live"), *DROPPED], 0),
     "returns after a silence": ("ended", [seen("live"), CUT_OFF, seen("ended", 2)], 0),

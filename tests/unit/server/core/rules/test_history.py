@@ -313,6 +313,15 @@ def test_a_node_whose_token_was_revoked_does_not_look_dead(lab: Lab, own: bool) 
     lab.handle(AuthFailed(hello=hello, peer_host=b.peer, reason="wrong token"))
     lab.advance(2)
     assert ("refused for its credentials" in entries(lab)[0].reason) is own
+    assert entries(lab)[0].code == ("NodeRefused" if own else "NodeLost")
+
+
+def test_nodes_that_fall_silent_during_a_planned_change_do_not_look_dead(lab: Lab) -> None:
+    _, _, c = lab.world("a", "b", "c", rules=policy(2, 3))
+    lab.send(lab.admin(), 2, msg.Drain(run=RUN, nodes=["c"], now=True))
+    beat_all(lab, [c.join()], 8)
+    c.leave("drained")
+    assert story(lab)[-1] == ("end", "NodeSilent")
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["a cut", "a restart of the server"])
@@ -340,7 +349,8 @@ def test_a_node_whose_certificate_is_refused_does_not_look_dead(
     beat_all(lab, [a], 8)
     assert ("certificate has expired" in entries(lab)[0].reason) is own
     assert "did not come back" in entries(lab)[0].reason, "the refusal may be another client's"
-    assert entries(lab)[0].code == ("NodeSilent" if restart and not own else "NodeLost")
+    unrefused = "NodeSilent" if restart else "NodeLost"
+    assert entries(lab)[0].code == ("NodeRefused" if own else unrefused)
 
 
 def test_refused_certificates_of_many_addresses_take_bounded_memory(lab: Lab) -> None:
