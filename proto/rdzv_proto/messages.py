@@ -336,7 +336,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ended: Ended | None = None
     """How the last generation ended, once one has."""
     changing: bool = False
-    """The run is live, but about to form again for a newcomer or a drain."""
+    """The run is live, but not for long: a newcomer or a drain is due, or its workers stop."""
     diagnosis: Diagnosis | None = None
     elastic: bool = False
     """The workers keep running when nodes come and go."""

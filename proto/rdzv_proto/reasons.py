@@ -48,6 +48,10 @@ class Reason(enum.Enum):
         "Workers were started, but have not connected to their store in `init_process_group`.",
         "Look at what these workers are doing, rank 0 first: the others cannot connect before it.",
     )
+    FINISHED_EARLY = (
+        "A node's workers exited with 0, but were never seen in `init_process_group`.",
+        "The others may wait there until its timeout. Mend that command, and restart the job.",
+    )
     WORKERS_LOADING = (
         "Elastic workers have their ranks, but are still connecting or loading the training state.",
         "Look at what these workers are doing. One rank that hangs in `load` holds up all others.",

@@ -37,6 +37,7 @@ _ENDS = {
 }
 _LIVE = {
     Reason.WORKERS_STARTING: "starting",
+    Reason.FINISHED_EARLY: "starting",
     Reason.WORKERS_LOADING: "starting",
     Reason.NEWCOMERS_CONNECTING: "paused",
     Reason.WORLDS_FAIL: "stuck",
@@ -49,6 +50,7 @@ _CAUSES: dict[Reason | None, str] = {
     Reason.WARMING_UP: "the workers of {late} are still starting",
     Reason.NODE_DISCONNECTED: "{late} lost the connection to the server",
     Reason.WORKERS_STARTING: "the workers of {late} have not reached init_process_group",
+    Reason.FINISHED_EARLY: "the workers of {late} exited with 0 before init_process_group",
     Reason.WORKERS_LOADING: "the workers of {late} are still connecting or loading their state",
     Reason.NEWCOMERS_CONNECTING: "it waits for the new {late} to connect and get the state",
     Reason.MASTER_UNREACHABLE: "{late} cannot reach MASTER_ADDR",
@@ -221,6 +223,7 @@ def _late_state(run: msg.RunStatus, reason: Reason | None) -> str:
         Reason.NODE_DISCONNECTED: "disconnected",
         Reason.WARMING_UP: "warming",
         Reason.WORKERS_STARTING: "starting",
+        Reason.FINISHED_EARLY: "finished",
         Reason.WORKERS_LOADING: "starting",
         Reason.NEWCOMERS_CONNECTING: "starting",
         Reason.MASTER_UNREACHABLE: "cut off",

@@ -118,7 +118,7 @@ class _Watch:
 def wait(target: Target, run: str, goal: str, timeout_s: float) -> None:
     """Wait until RUN is live or has ended.
 
-    A run is live when its nodes have their ranks and it is not about to form again. It need not
+    A run is live when its nodes have their ranks and that is not about to change. It need not
     exist yet. The exit code is 1 if it fails or is closed instead, and 124 after the timeout.
 
     A run has ended when it finished, failed or was closed. The output says which. If its last
@@ -273,7 +273,7 @@ def _describe(run: str, status: RunStatus | None) -> str:
     if status.phase in ENDS:
         end = judge(status)
         return f"run {run} has {'failed' if end.state == 'failed' else 'ended'}: {end.cause}"
-    state = "is about to form again" if status.phase == "live" else "is waiting"
+    state = "is about to change" if status.phase == "live" else "is waiting"
     missing = f"; missing: {', '.join(status.waiting_for)}" if status.waiting_for else ""
     reason = status.reason or "no node has joined"
     return f"run {run} {state}: {reason}{missing}"

@@ -134,6 +134,8 @@ def _while_live(
         return Reason.NEWCOMERS_CONNECTING, names
     if failing := _failing_worlds(tables, run, live):
         return failing, []
+    if names := _finished_early(tables, run, live):
+        return Reason.FINISHED_EARLY, names
     if launches.mixture(live):
         return Reason.MIXED_LAUNCHES, []
     held = run.flaps.holds(tables.t) and launches.has_room(run, live)
@@ -146,11 +148,30 @@ def _while_live(
     return Reason.NEWCOMERS_HELD if held else Reason.RUNNING, []
 
 
-def _failing_worlds(tables: Tables, run: Run, live: Generation) -> Reason | None:
-    """Notice that the last two worlds have failed without a loss, until one does better."""
+def _finished_early(tables: Tables, run: Run, live: Generation) -> list[str]:
+    """Name the nodes that skipped the process group of a job which is known to have one.
+
+    This ends no generation, because an agent can miss a connection that lasts only a moment.
+    """
+    if live.elastic or not (early := live.finished & live.starting):
+        return []
+    changes = _last_changes(tables, run)
+    was_up = len(changes) == 2 and changes[0].event == "restart" and changes[1].workers_up_ms
+    if not (was_up or live.worker_pids.keys() - live.starting):
+        return []
+    return [label(live.participants[live.rank_of[one]]) for one in sorted(early)]
+
+
+def _last_changes(tables: Tables, run: Run) -> list[HistoryEntry]:
+    """Return up to two entries, the newest first."""
     history = tables.histories.of_run.get(run.id)
     entries = () if history is None else reversed(history.entries.values())
-    changes = list(islice((one for one in entries if one.event != "action"), 2))
+    return list(islice((one for one in entries if one.event != "action"), 2))
+
+
+def _failing_worlds(tables: Tables, run: Run, live: Generation) -> Reason | None:
+    """Notice that the last two worlds have failed without a loss, until one does better."""
+    changes = _last_changes(tables, run)
     if [one.code for one in changes] != [Reason.REGROUPED.code] * 2:
         return None
     if live.starting and all(one.workers_up_ms is None for one in changes):

@@ -116,6 +116,22 @@ def test_each_stage_of_a_restart_names_the_nodes_that_hold_it_up(lab: Lab) -> No
     assert blamed(lab) == ("Running", [])
 
 
+@pytest.mark.parametrize("evidence", ["none", "this world", "the last world"])
+def test_a_node_that_skips_the_process_group_of_its_job_is_named(lab: Lab, evidence: str) -> None:
+    a, b = lab.world("a", "b")
+    lab.advance(1)
+    for node in (a, b) if evidence == "the last world" else ():
+        node.ask(msg.WorkersUp(fence=node.live_fence()))
+    a.join()
+    fence = b.join().live_fence()
+    a.ask(msg.WorkersStarted(fence=fence, ranks=[a.rank], pids=[1]))
+    b.finish()
+    b.leave()
+    if evidence == "this world":
+        a.ask(msg.WorkersUp(fence=fence))
+    assert blamed(lab) == (("Running", []) if evidence == "none" else ("FinishedEarly", ["b"]))
+
+
 def test_a_start_that_hangs_is_still_named_after_a_restart_of_the_server(lab: Lab) -> None:
     a, b = lab.world("a", "b")
     fence = a.live_fence()
