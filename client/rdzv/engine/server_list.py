@@ -25,8 +25,8 @@ class ServerList:
         self.handshake_share_s = math.inf
         """`Reconnect.handshake_share_s` of this attempt."""
         self._lease_s = math.inf
-        self._named = False
-        """A standby has named the server of this attempt as its leader."""
+        self._named_by: Address | None = None
+        """The standby that has named the server of this attempt as its leader."""
         self._at = self._endpoints[0]
         self._tried: Endpoint | None = None
         """The endpoint that failed last. It is skipped if there is another one."""
@@ -77,14 +77,14 @@ class ServerList:
     @property
     def redirected(self) -> bool:
         """True if a running client follows a redirect. Its own list may lead there as well."""
-        return self._named and self._home is not None
+        return self._named_by is not None and self._home is not None
 
     @property
     def handshake_s_max(self) -> float:
         """A frozen server must not hold us for a whole lease, while another one is leading."""
         if self._count == 1 and self._reached == self._fell_silent and self._misses <= HASTY_TRIES:
             return HELLO_S
-        if self._count == 1 or (self._named and not self.suspect):
+        if self._count == 1 or (self._named_by and not self.suspect):
             return self.handshake_share_s
         return min(self.handshake_share_s, max(HELLO_S, self._lease_s / 2))
 
@@ -129,14 +129,17 @@ class ServerList:
 
     def all_rejected(self) -> bool:
         """Note a rejected certificate. Return True once every other server has had its turn."""
-        again = self._reached in self._rejected
-        self._rejected.add(self._reached)
+        # The leader's certificate may lack the address in a redirect, and have its listed name.
+        turn = self._named_by or self._reached
+        again = turn in self._rejected
+        self._rejected.add(turn)
         return again or len(self._rejected) >= self._count
 
     def next(self, plan: Reconnect) -> Endpoint:
         """Return the next server. This consumes `plan.leader` and `plan.silent`."""
         self._route, self._plan, self.handshake_share_s = set(), plan, plan.handshake_share_s
-        self.stays, self._named = plan.stays and not plan.leader, bool(plan.leader)
+        self.stays = plan.stays and not plan.leader
+        self._named_by = self._reached if plan.leader else None
         if plan.leader:
             self._misses = 0
             self._redirected(plan.leader)

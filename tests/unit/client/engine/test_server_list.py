@@ -219,6 +219,19 @@ def test_one_rejected_certificate_leaves_the_other_servers_their_turn(
     assert found == final
 
 
+def test_redirects_to_an_address_without_a_certificate_leave_the_listed_name_its_turn() -> None:
+    servers, plan = ServerList(parse("a,b,leader")), Reconnect(0.0, random.Random(0), 3.0, 3.0)
+    for standby in "ab":
+        assert servers.next(plan).host == standby
+        servers.reached(standby)
+        plan.leader = "10.0.0.3:29500"
+        servers.reached(servers.next(plan).host)
+        assert not servers.all_rejected()
+    assert servers.next(plan).host == "leader"
+    servers.reached("10.0.0.3")
+    assert servers.all_rejected()
+
+
 def test_the_servers_behind_a_name_share_a_short_timeout() -> None:
     servers = ServerList(parse("name"))
     servers.next(Reconnect(0.0, random.Random(0), 3.0, 3.0))
