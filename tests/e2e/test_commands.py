@@ -53,7 +53,7 @@ def test_ctrl_c_withdraws_an_arrival(cluster: Cluster) -> None:
     process = cluster.spawn(*command(server, "barrier", "job", "b", "--count", "2"))
     server.wait_for_arrivals("job", "b", 1)
     process.signal(signal.SIGINT)
-    assert process.wait() == 1
+    assert process.wait() == -signal.SIGINT, "only then does a shell script stop too"
     assert "Traceback" not in process.log
     server.wait_for_arrivals("job", "b", 0)
 

@@ -16,7 +16,15 @@ import click
 
 from rdzv import endpoint, operations
 from rdzv.cli import actions, history, show, status, wait
-from rdzv.cli.common import EXIT_FAILED, EXIT_USAGE, Seconds, Target, exit_code, say
+from rdzv.cli.common import (
+    EXIT_FAILED,
+    EXIT_INTERRUPTED,
+    EXIT_USAGE,
+    Seconds,
+    Target,
+    exit_code,
+    say,
+)
 from rdzv.cli.doctor.command import doctor
 from rdzv.cli.ui.command import ui
 from rdzv.credentials import Credentials, shown, variable
@@ -56,6 +64,12 @@ class _Group(click.Group):
             sys.stdout = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 (until the exit)
         try:
             return super().invoke(ctx)
+        except KeyboardInterrupt:
+            sys.exit(EXIT_INTERRUPTED)
+        except click.Abort as abort:
+            if isinstance(abort.__context__, KeyboardInterrupt):  # It came during a question.
+                sys.exit(EXIT_INTERRUPTED)
+            raise
         except RdzvError as error:
             say(f"rdzv: {error}", err=True)
             sys.exit(exit_code(error))

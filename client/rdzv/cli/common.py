@@ -29,6 +29,8 @@ EXIT_NO_RUN = 3
 EXIT_NO_SERVER = 4
 EXIT_TIMEOUT = 124
 """timeout(1) uses the same code."""
+EXIT_INTERRUPTED = 130
+"""A shell shows this code for a death by SIGINT."""
 
 PLAIN_MARKS = str.maketrans("✓✗·–…", "+x--.")
 """These stand in where the locale lacks a character."""

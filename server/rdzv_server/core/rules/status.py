@@ -143,6 +143,7 @@ def _participants(run: Run, fence: msg.Fence, offset: int) -> msg.MemberPage:
 def _run_status(tables: Tables, run: Run) -> msg.RunStatus:
     live = run.live
     participants = 0 if live is None else len(live.participants)
+    is_due = run.drains_announced > 0 or run.newcomer_at is not None
     mixture = "" if live is None else launches.mixture(live)
     return msg.RunStatus(
         run=run.id,
@@ -157,15 +158,9 @@ def _run_status(tables: Tables, run: Run) -> msg.RunStatus:
         waiting_for=missing_names(run)[: words.NAMES_SHOWN_MAX] if run.forming else [],
         reason="; ".join(filter(None, (reason_of(tables, run), mixture))),
         ended=run.last_ended,
-        changing=live is not None and _is_changing(run, live),
+        changing=live is not None and (is_due or live.is_stopping),
         elastic=run.elastic,
     )
-
-
-def _is_changing(run: Run, live: Generation) -> bool:
-    """The nodes of a cancelled elastic job stay until their workers have saved."""
-    is_stopping = not live.rank_of.keys().isdisjoint(run.saving)
-    return is_stopping or run.drains_announced > 0 or run.newcomer_at is not None
 
 
 def _member_status(tables: Tables, live: Generation | None, member: Member) -> msg.MemberStatus:

@@ -192,6 +192,8 @@ class Generation(Struct):
     """Its workers survive a change of generation, so its end is a pause and not a restart."""
     starting: set[int] = msgspec.field(default_factory=set)
     """Session ids of participants whose workers are not up yet. It is not stored."""
+    is_stopping: bool = False
+    """A participant's workers have begun their last save. The generation ends after it."""
     ended: msg.Ended | None = None
     communicators: Communicators = msgspec.field(default_factory=Communicators)
     previous: msg.Fence | None = None

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Launch, Notice
+from rdzv_proto.messages import Launch, Notice, Saving
 from rdzv_server.core.events import StorageTrouble
 from tests.lab import Lab, Node, beat_all, policy, refused
 from tests.unit.server.core.rules.test_history import entries
@@ -97,6 +97,17 @@ def test_a_replacement_waits_while_a_participant_is_disconnected(
     else:
         lab.advance(2)
         assert second.joined is not None
+
+
+def test_a_resubmission_with_other_arguments_waits_while_the_cancelled_job_saves(lab: Lab) -> None:
+    first = join(lab, "a", PLAIN)
+    first.ask(Saving(for_ms=60_000))
+    second = join(lab, "b", replace(PLAIN, arguments=b"2"))
+    beat_all(lab, [first, second], 20)
+    assert second.answer is None
+    first.ask(Saving(for_ms=0))
+    first.leave("drained")
+    assert second.joined is not None
 
 
 @pytest.mark.parametrize("speaks_again", [False, True])
