@@ -71,7 +71,7 @@ A flag overrides its variable. Write durations as `500ms`, `10s`, `2m` or `1h`.
 
 These flags go before the subcommand. The exit code is 0 on success, 2 for wrong usage, 3 if there is
 no such run, 4 if no server answers, 124 if `rdzv wait` times out, and 1 for any other failure.
-Ctrl-C ends a command by SIGINT, so that a script around it stops too.
+Ctrl-C ends a command by SIGINT, so that a script around it stops too. Only `rdzv ui` then exits with 0.
 
 {_options(commands.command)}
 """ + "\n".join(_subcommands("rdzv", commands.command))

@@ -271,6 +271,8 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """Up to 8 nodes that entered in a restart."""
     removed: list[OptionalName] = []
     """Up to 8 nodes that dropped out."""
+    last_code: OptionalName = ""
+    """At an end, the reason code for the last node that went, if that one was lost."""
 
 
 class RefusedNode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -336,7 +338,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ended: Ended | None = None
     """How the last generation ended, once one has."""
     changing: bool = False
-    """The run is live, but not for long: a newcomer or a drain is due, or its workers stop."""
+    """The run is live, but not for long: a newcomer or a drain is due, or a node is leaving."""
     diagnosis: Diagnosis | None = None
     elastic: bool = False
     """The workers keep running when nodes come and go."""
@@ -1063,6 +1065,8 @@ class Saving(Request, frozen=True, kw_only=True):
     answer = "done"
     for_ms: Ms
     """How long they may take. With 0, they have exited."""
+    leaves: bool = False
+    """The node leaves the job after that, so its place becomes free."""
 
 
 # --- looking at the server --------------------------------------------------------------------

@@ -50,7 +50,7 @@ class Reason(enum.Enum):
     )
     FINISHED_EARLY = (
         "A node's workers exited with 0, but were never seen in `init_process_group`.",
-        "The others may wait there until its timeout. Mend that command, and restart the job.",
+        "If the others wait there, mend that node's command and restart the job.",
     )
     WORKERS_LOADING = (
         "Elastic workers have their ranks, but are still connecting or loading the training state.",
@@ -91,7 +91,7 @@ class Reason(enum.Enum):
     STARTED = ("The first node of a job joined.",)
     NODE_LOST = (
         "A node's connection closed and did not come back.",
-        "It was probably killed. Read the scheduler's and its kernel's log.",
+        "Unless it was refused, it was probably killed. Read the scheduler's and its kernel's log.",
     )
     NODE_REFUSED = (
         "A node lost its connection. Then its token, or a certificate from its address, failed.",

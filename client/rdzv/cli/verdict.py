@@ -50,7 +50,7 @@ _CAUSES: dict[Reason | None, str] = {
     Reason.WARMING_UP: "the workers of {late} are still starting",
     Reason.NODE_DISCONNECTED: "{late} lost the connection to the server",
     Reason.WORKERS_STARTING: "the workers of {late} have not reached init_process_group",
-    Reason.FINISHED_EARLY: "the workers of {late} exited with 0 before init_process_group",
+    Reason.FINISHED_EARLY: "{late} has finished, but was never seen in init_process_group",
     Reason.WORKERS_LOADING: "the workers of {late} are still connecting or loading their state",
     Reason.NEWCOMERS_CONNECTING: "it waits for the new {late} to connect and get the state",
     Reason.MASTER_UNREACHABLE: "{late} cannot reach MASTER_ADDR",

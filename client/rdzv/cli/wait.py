@@ -23,8 +23,9 @@ from rdzv.cli.common import (
     exit_code,
     say,
 )
-from rdzv.cli.verdict import judge, state_age_ms
+from rdzv.cli.verdict import diagnosis, judge, state_age_ms
 from rdzv.errors import RdzvError, RequestTimeout, Unauthenticated, UnknownRun, Unreachable
+from rdzv_proto.errors import ErrorCode
 from rdzv_proto.limits import DURATION_MS_MAX
 from rdzv_proto.messages import RunStatus
 from rdzv_proto.reasons import Reason
@@ -41,6 +42,9 @@ RETURN_MS = {
 """How long a run that ended for this reason may come back. Nodes try for five minutes by default.
 A closed connection usually means a kill, but proxies restart too.
 """
+
+RETRY_MS = 10_000
+"""A refused node tries again every 2 s, or later if it has several servers to try."""
 
 ENDS = ("ended", "closed")
 
@@ -230,8 +234,7 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
         if now.has_restarted_since(before) or old is None or old.phase in ("ended", "idle"):
             return None
         return 0 if goal == "ended" else EXIT_FAILED
-    return_ms = 0 if new.diagnosis is None else RETURN_MS.get(new.diagnosis.code, 0)
-    if new.phase == "ended" and new.phase_age_ms < return_ms:
+    if new.phase == "ended" and new.phase_age_ms < _return_ms(new):
         return None
     if goal == "ended":
         return 0 if new.phase in ENDS else None
@@ -244,6 +247,16 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
     if new.phase == "closed":
         return EXIT_FAILED
     return 0 if new.phase == "live" and not new.changing and not _disconnected(new) else None
+
+
+def _return_ms(end: RunStatus) -> int:
+    """Return how long after this end a node may come back."""
+    found = diagnosis(end)
+    codes = {found.code, "" if found.change is None else found.change.last_code}
+    tries = (row.age_ms for row in found.refused if row.code == ErrorCode.UNAUTHENTICATED)
+    if Reason.NODE_LOST.code in codes and min(tries, default=math.inf) < RETRY_MS:
+        codes.add(Reason.NODE_REFUSED.code)  # Its first refusal came only after its loss.
+    return max(RETURN_MS.get(code, 0) for code in codes)
 
 
 def _is_still_queued(before: Sighting, now: Sighting, end: RunStatus) -> bool:

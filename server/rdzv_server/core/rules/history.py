@@ -45,7 +45,7 @@ _DEPARTED = frozenset(
 
 
 def started(tables: Tables, run: Run, session: Session) -> None:
-    run.outcome = run.broke_meanwhile = None
+    run.outcome, run.broke_meanwhile, run.last_loss = None, None, ""
     entry = _new(tables, run.id, "start", Reason.STARTED, f"{words.node(session)} joined first")
     _write(tables, run.id, replace(entry, node=label(session)))
 
@@ -94,6 +94,7 @@ def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
         return
     session, node = member.session, label(member)
     run.last_gone = (node, tables.t)
+    run.last_loss = _departure(tables, session, ended).code if ended.kind == "lost" else ""
     if run.outcome is None:
         text = ended.reason if run.formed else f"the nodes left while it waited: {run.reason}"
         if run.formed and run.generation is not None:
@@ -129,10 +130,11 @@ def _departure(tables: Tables, session: Session, ended: Ended) -> Reason:
     """Tell a node that is probably dead from one that may come back."""
     if ended.kind != "lost":
         return _DEPARTURES[ended.kind]
-    if (session.suspect and session.locked_out) or certificate_of(tables, session):
+    if session.suspect and session.locked_out:
         return Reason.NODE_REFUSED
-    hung_up = session.suspect and session.seen_since_start and not session.cut_off
-    return Reason.NODE_LOST if hung_up else Reason.NODE_SILENT
+    if session.suspect and session.seen_since_start and not session.cut_off:
+        return Reason.NODE_LOST  # A refused certificate from its address may be another client's.
+    return Reason.NODE_REFUSED if certificate_of(tables, session) else Reason.NODE_SILENT
 
 
 def _broke_meanwhile(
@@ -251,6 +253,8 @@ def emptied(tables: Tables, run: Run) -> str:
             end = replace(end, number=entry.number, code=Reason.FINISHED.code, reason=text)
         elif entry.code in _DEPARTED and reason not in (Reason.JOIN_TIMEOUT, Reason.RESIZED):
             end = replace(entry, event="end", pause=False)
+    if end.code != Reason.FINISHED.code:
+        end = replace(end, last_code=run.last_loss)
     _write(tables, run.id, end)
     return end.reason
 

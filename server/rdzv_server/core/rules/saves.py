@@ -16,7 +16,7 @@ UNEVEN_START_S = 5.0
 
 def note(tables: Tables, session: Session, report: msg.Saving) -> msg.Done:
     if (run := tables.runs.get(session.run_id)) is not None:
-        if report.for_ms and run.live is not None and session.id in run.live.rank_of:
+        if report.leaves and run.live is not None and session.id in run.live.rank_of:
             run.live.is_stopping = True
         if not report.for_ms:
             end(tables, run, session)

@@ -193,7 +193,7 @@ class Generation(Struct):
     starting: set[int] = msgspec.field(default_factory=set)
     """Session ids of participants whose workers are not up yet. It is not stored."""
     is_stopping: bool = False
-    """A participant's workers have begun their last save. The generation ends after it."""
+    """A participant leaves as soon as its workers have saved. It is not stored."""
     ended: msg.Ended | None = None
     communicators: Communicators = msgspec.field(default_factory=Communicators)
     previous: msg.Fence | None = None
@@ -336,6 +336,8 @@ class Run:
     """The cause to record if the nodes that are gathering now never form a generation."""
     last_gone: tuple[str, float] = ("", -math.inf)
     """The last node that left during a gathering, and when."""
+    last_loss: str = ""
+    """The reason code for that node, if it was lost."""
     scale_ups: deque[float] = field(default_factory=lambda: deque(maxlen=SCALE_UPS_KEPT))
     flaps: Flaps = field(default_factory=Flaps)
     arrivals: int = 0

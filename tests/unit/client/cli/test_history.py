@@ -91,7 +91,7 @@ def test_the_document_has_every_key_and_counts_in_seconds() -> None:
     assert set(data["starts"][0]) == {
         "number", "event", "at_s", "code", "reason", "headline", "node", "pause", "noticed_s",
         "gathered_s", "held_by", "last_node", "median_s", "workers_up_s", "last_up", "total_s",
-        "generation", "nodes", "added", "removed",
+        "generation", "nodes", "added", "removed", "last_code",
     }  # fmt: skip
 
 

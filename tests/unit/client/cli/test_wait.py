@@ -80,6 +80,27 @@ def test_only_the_last_answer_ends_the_wait(
     assert verdicts == [*[None] * (len(course) - 1), code]
 
 
+@pytest.mark.parametrize(
+    ("code", "last_code", "refused_ms", "waits"),
+    [
+        ("Abandoned", "", None, False),
+        ("Abandoned", "NodeSilent", None, True),
+        ("NodeLost", "NodeRefused", None, True),
+        ("NodeLost", "NodeLost", 1_000, True),
+        ("NodeLost", "NodeLost", 60_000, False),
+        ("Finished", "", 1_000, False),
+    ],
+)
+def test_the_last_node_gets_its_time_whatever_ended_the_job(
+    code: str, last_code: str, refused_ms: int | None, waits: bool
+) -> None:
+    row = msg.RefusedNode(run="r", node="a", peer="", code=ErrorCode.UNAUTHENTICATED, reason="")
+    refused = [] if refused_ms is None else [replace(row, age_ms=refused_ms)]
+    found = msg.Diagnosis(code=code, change=replace(END, last_code=last_code), refused=refused)
+    status = msg.RunStatus(run="r", phase="ended", phase_age_ms=20_000, diagnosis=found)
+    assert verdict("ended", seen("forming"), Sighting(1, status)) == (None if waits else 0)
+
+
 def test_an_outage_after_the_first_answer_is_waited_out() -> None:
     forming, live = (msg.Runs(runs=[msg.RunStatus(run="r", phase=p)]) for p in ("forming", "live"))
     answers: list[msg.AnyReply] = [

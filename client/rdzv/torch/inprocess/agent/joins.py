@@ -37,10 +37,10 @@ class BackgroundJoin:
             self.reply = None
             self._node.engine.submit(request, lambda reply: self._answered(request, reply))
 
-    def announce_save(self, limit_s: float) -> None:
+    def announce_save(self, limit_s: float, *, leaves: bool = False) -> None:
         """If no other node has the state, a spare must load what the stopping workers save."""
         self._saves, for_ms = True, round(min(limit_s * 1000, DURATION_MS_MAX))
-        self._node.engine.submit(Saving(for_ms=for_ms), lambda _: None)
+        self._node.engine.submit(Saving(for_ms=for_ms, leaves=leaves), lambda _: None)
 
     def end_save(self) -> None:
         if self._saves:

@@ -274,7 +274,8 @@ class Supervisor:
             if is_news and self._generation is not None:  # A spare has nothing to save.
                 self._log(logging.WARNING, NO_CLEANUP)
         elif not self._new:
-            self._join.announce_save(self._save_s)
+            leaves = bool(self._departure.of_node()) or self._signalled
+            self._join.announce_save(self._save_s, leaves=leaves)
         if departure := self._departure.of_node():
             self._log(logging.WARNING, f"this node leaves the job: {departure}")
             # Otherwise it leaves when its workers have exited, since that may end the run.

@@ -316,6 +316,24 @@ def test_a_node_whose_token_was_revoked_does_not_look_dead(lab: Lab, own: bool) 
     assert entries(lab)[0].code == ("NodeRefused" if own else "NodeLost")
 
 
+@pytest.mark.parametrize("is_silent", [False, True])
+@pytest.mark.parametrize("has_run", [False, True])
+def test_an_end_says_how_its_last_node_was_lost(lab: Lab, has_run: bool, is_silent: bool) -> None:
+    last, first = lab.nodes("a", "b", rules=policy(2))
+    if has_run:
+        last.join()
+        first.join().lose()
+        beat_all(lab, [last], 2)
+    last.join()
+    (other,) = lab.nodes("c", run="other")
+    if not is_silent:
+        last.leave("drained")
+    beat_all(lab, [other.join()], 10)
+    end = entries(lab)[0]
+    assert (end.event, end.code) == ("end", "NodeLost" if has_run else "Abandoned")
+    assert end.last_code == ("NodeSilent" if is_silent else "")
+
+
 def test_nodes_that_fall_silent_during_a_planned_change_do_not_look_dead(lab: Lab) -> None:
     _, _, c = lab.world("a", "b", "c", rules=policy(2, 3))
     lab.send(lab.admin(), 2, msg.Drain(run=RUN, nodes=["c"], now=True))
@@ -349,8 +367,8 @@ def test_a_node_whose_certificate_is_refused_does_not_look_dead(
     beat_all(lab, [a], 8)
     assert ("certificate has expired" in entries(lab)[0].reason) is own
     assert "did not come back" in entries(lab)[0].reason, "the refusal may be another client's"
-    unrefused = "NodeSilent" if restart else "NodeLost"
-    assert entries(lab)[0].code == ("NodeRefused" if own else unrefused)
+    after_restart = "NodeRefused" if own else "NodeSilent"
+    assert entries(lab)[0].code == (after_restart if restart else "NodeLost")
 
 
 def test_refused_certificates_of_many_addresses_take_bounded_memory(lab: Lab) -> None:

@@ -99,9 +99,14 @@ def test_a_replacement_waits_while_a_participant_is_disconnected(
         assert second.joined is not None
 
 
+def test_another_launch_cannot_take_the_place_of_a_node_that_saves_after_a_fault(lab: Lab) -> None:
+    join(lab, "a", PLAIN).ask(Saving(for_ms=60_000))
+    assert join(lab, "b", replace(PLAIN, arguments=b"2")).code is ErrorCode.POLICY_MISMATCH
+
+
 def test_a_resubmission_with_other_arguments_waits_while_the_cancelled_job_saves(lab: Lab) -> None:
     first = join(lab, "a", PLAIN)
-    first.ask(Saving(for_ms=60_000))
+    first.ask(Saving(for_ms=60_000, leaves=True))
     second = join(lab, "b", replace(PLAIN, arguments=b"2"))
     beat_all(lab, [first, second], 20)
     assert second.answer is None

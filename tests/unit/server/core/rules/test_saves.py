@@ -40,12 +40,13 @@ def test_a_replacement_waits_and_learns_that_its_checkpoint_may_be_old(
     assert new.assignment.idle_ms == 0
 
 
-def test_a_world_whose_own_workers_save_is_about_to_change(lab: Lab) -> None:
+def test_a_world_whose_last_node_saves_before_it_leaves_is_about_to_change(lab: Lab) -> None:
     survivor, old = training(lab, policy(1, 2), "a", "b")
     steps_aside(old)
     join(survivor)
-    assert (lab.status().phase, lab.status().changing) == ("live", False)
     survivor.ask(msg.Saving(for_ms=1000 * SAVE_S))
+    assert (lab.status().phase, lab.status().changing) == ("live", False)
+    survivor.ask(msg.Saving(for_ms=1000 * SAVE_S, leaves=True))
     assert (lab.status().phase, lab.status().changing) == ("live", True)
 
 

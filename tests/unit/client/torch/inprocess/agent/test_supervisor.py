@@ -99,6 +99,7 @@ def test_the_last_nodes_keep_their_places_while_their_workers_save(cluster: Clus
         assert host.supervisor.left
     assert cluster.servers[0].status("job").participants == len(hosts)
     assert not hosts[0].node.engine.view.ended
+    until(lambda: cluster.servers[0].status("job").changing, TIMEOUT_S, "the report of the save")
 
 
 @pytest.mark.parametrize("case", ["alone", "signalled", "leaving", "replaceable"])
