@@ -36,7 +36,8 @@ def test_each_shard_has_a_leader_of_its_own() -> None:
     a, b, c = parse("a,b,c")
     zero, one = (replace(welcome(7 + n, f"x{n}"), shard=n, shards=2) for n in range(2))
     assert not epochs.conflict({a: zero, b: one})
-    assert "copies" in epochs.conflict({a: zero, b: one, c: replace(one, instance="left")})
+    copies = epochs.conflict({a: zero, b: one, c: replace(one, instance="left")})
+    assert "lead on separate copies of one state" in copies
     unsharded = c._replace(address="10.0.0.3")
     assert "c:29500 at 10.0.0.3 (epoch 1)" in epochs.conflict({b: one, unsharded: welcome(1, "y")})
 
