@@ -65,6 +65,11 @@ class Sighting(NamedTuple):
     at: float = 0.0
     """The monotonic time of the answer."""
 
+    @property
+    def changed_at(self) -> float:
+        """When the run got into its state, by the same clock as `at`."""
+        return self.at - (state_age_ms(self.status) / 1000 if self.status else 0)
+
     def has_restarted_since(self, before: Sighting) -> bool:
         return (self.epoch, self.instance) != (before.epoch, before.instance)
 
@@ -208,15 +213,14 @@ def _is_older(now: Sighting, before: Sighting | None) -> bool:
     if before is None or new is None or new.phase not in ENDS:
         return False
     ours, theirs = None if old is None else old.fence, new.fence
-    ended_at = now.at - state_age_ms(new) / 1000
     restarted = now.has_restarted_since(before)
     # A repair drops the generation. Then, or in another epoch, only time tells which job this was.
     is_numbered = ours is not None and theirs is not None and ours.epoch == theirs.epoch
-    if restarted and not is_numbered and old and ended_at < before.at - CLOCKS_DIFFER_S:
+    if restarted and not is_numbered and old and now.changed_at < before.at - CLOCKS_DIFFER_S:
         return old.phase not in ENDS
     is_behind = ours is not None and theirs is not None and theirs < ours
     if new.phase == "closed":  # The operator may have closed this job after a restore.
-        return is_behind and ended_at < before.at
+        return is_behind and now.changed_at < before.at
     if theirs is None:
         queued = old is None and not before.unstored
         may_return = queued or new.phase_age_ms < RETURN_MS[Reason.STATE_LOST.code]
@@ -266,7 +270,7 @@ def _is_still_queued(before: Sighting, now: Sighting, end: RunStatus) -> bool:
         return True
     has_come = before.unstored if old is None else old.phase not in ("ended", "idle")
     # A repair drops the fence, and a restored state may show any earlier job.
-    is_new = end.fence is not None and now.at - state_age_ms(end) / 1000 >= before.at
+    is_new = end.fence is not None and now.changed_at >= before.at
     return now.has_restarted_since(before) and not (has_come or is_new)
 
 

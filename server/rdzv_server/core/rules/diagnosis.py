@@ -91,7 +91,7 @@ def _close(tables: Tables, run: Run | None) -> HistoryEntry | None:
     """Return the entry of a closed run's close. Its job may have ended long before."""
     if run is None or run.phase is not Phase.CLOSED:
         return None
-    newest = islice(reversed(tables.histories.of_run[run.id].entries.values()), RECENT_MAX)
+    newest = islice(tables.histories.newest_first(run.id), RECENT_MAX)
     return next((entry for entry in newest if entry.code == Reason.CLOSED.code), None)
 
 
@@ -164,8 +164,7 @@ def _finished_early(tables: Tables, run: Run, live: Generation) -> list[str]:
 
 def _last_changes(tables: Tables, run: Run) -> list[HistoryEntry]:
     """Return up to two entries, the newest first."""
-    history = tables.histories.of_run.get(run.id)
-    entries = () if history is None else reversed(history.entries.values())
+    entries = tables.histories.newest_first(run.id)
     return list(islice((one for one in entries if one.event != "action"), 2))
 
 
@@ -214,11 +213,10 @@ def _recent_restarts(tables: Tables, run_id: str) -> int:
 
     A pause costs as much if it has to wait for a node's new workers.
     """
-    history, current = tables.histories.of_run.get(run_id), tables.histories.current(run_id)
-    if history is None or current is None:
+    if (current := tables.histories.current(run_id)) is None:
         return 0
     from_ms = (current.at_ms if current.event == "end" else tables.wall_ms) - RECENT_MS
-    newest = islice(reversed(history.entries.values()), RECENT_MAX)
+    newest = islice(tables.histories.newest_first(run_id), RECENT_MAX)
     recent = takewhile(lambda entry: entry.event != "start" and entry.at_ms >= from_ms, newest)
     planned = (Reason.NODES_ADDED.code, Reason.NODE_LEFT.code, Reason.NODE_DRAINED.code)
     unplanned = (one for one in recent if one.event == "restart" and one.code not in planned)

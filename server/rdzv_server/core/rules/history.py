@@ -19,7 +19,7 @@ from rdzv_proto.names import label
 from rdzv_proto.reasons import Reason
 from rdzv_server.core.rules import rights, words
 from rdzv_server.core.rules.refused_nodes import certificate_of
-from rdzv_server.core.state.runs import Generation, Participant, Run
+from rdzv_server.core.state.runs import Generation, Gone, Participant, Run
 from rdzv_server.core.state.sessions import STOPPING, Kind, Member, Session
 from rdzv_server.core.state.tables import Tables
 
@@ -45,7 +45,7 @@ _DEPARTED = frozenset(
 
 
 def started(tables: Tables, run: Run, session: Session) -> None:
-    run.outcome, run.broke_meanwhile, run.last_loss = None, None, ""
+    run.outcome, run.broke_meanwhile, run.last_gone = None, None, Gone()
     entry = _new(tables, run.id, "start", Reason.STARTED, f"{words.node(session)} joined first")
     _write(tables, run.id, replace(entry, node=label(session)))
 
@@ -93,8 +93,8 @@ def departed(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
     if entry is None or member.finished or member.successor:
         return
     session, node = member.session, label(member)
-    run.last_gone = (node, tables.t)
-    run.last_loss = _departure(tables, session, ended).code if ended.kind == "lost" else ""
+    loss = _departure(tables, session, ended).code if ended.kind == "lost" else ""
+    run.last_gone = Gone(node, tables.t, loss)
     if run.outcome is None:
         text = ended.reason if run.formed else f"the nodes left while it waited: {run.reason}"
         if run.formed and run.generation is not None:
@@ -203,10 +203,10 @@ def _kept_its_workers(member: Member) -> bool:
 
 def _held_by(tables: Tables, run: Run, last: Member, last_at: float) -> tuple[str, str]:
     """Return what the gathering waited for at its end, and the node if it was one."""
-    gone, gone_at = run.last_gone
-    if tables.t - max(last_at, gone_at) <= PROMPT_S:
-        if gone_at > last_at:
-            return "leaving", gone
+    gone = run.last_gone
+    if tables.t - max(last_at, gone.at) <= PROMPT_S:
+        if gone.at > last_at:
+            return "leaving", gone.node
         is_new = last.seat is None or (last.join is not None and last.join.warmed_up)
         return "arriving" if is_new else "stopping", label(last)
     newest = tables.histories.of_run[run.id].newest
@@ -254,7 +254,7 @@ def emptied(tables: Tables, run: Run) -> str:
         elif entry.code in _DEPARTED and reason not in (Reason.JOIN_TIMEOUT, Reason.RESIZED):
             end = replace(entry, event="end", pause=False)
     if end.code != Reason.FINISHED.code:
-        end = replace(end, last_code=run.last_loss)
+        end = replace(end, last_code=run.last_gone.loss)
     _write(tables, run.id, end)
     return end.reason
 
@@ -302,10 +302,10 @@ def waiting_s(tables: Tables, run: Run) -> float:
 
 
 def show(tables: Tables, grant: Grant, ask: ShowHistory) -> HistoryPage:
-    history = tables.histories.of_run.get(ask.run)
-    if not grant.covers(ask.run) or (history is None and ask.run not in tables.runs):
+    is_known = ask.run in tables.histories.of_run or ask.run in tables.runs
+    if not (grant.covers(ask.run) and is_known):
         raise rights.unknown_run(ask.run)
-    entries = () if history is None else reversed(history.entries.values())
+    entries = tables.histories.newest_first(ask.run)
     older = (entry for entry in entries if not ask.before or entry.number < ask.before)
     return HistoryPage(
         entries=list(islice(older, limits.HISTORY_PER_PAGE_MAX)),

@@ -42,6 +42,10 @@ class Histories:
         history = self.of_run.get(run_id)
         return None if history is None else history.entries.get(history.current)
 
+    def newest_first(self, run_id: str) -> Iterator[HistoryEntry]:
+        history = self.of_run.get(run_id)
+        return iter(()) if history is None else reversed(history.entries.values())
+
     def find(self, run_id: str, number: int) -> HistoryEntry | None:
         history = self.of_run.get(run_id)
         return None if history is None else history.entries.get(number)

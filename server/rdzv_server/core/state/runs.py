@@ -147,6 +147,15 @@ class Seat(Struct, frozen=True, gc=False):
 Participant = StoredParticipant
 
 
+class Gone(NamedTuple):
+    """A node that has left its run."""
+
+    node: str = ""
+    at: float = -math.inf
+    loss: str = ""
+    """The reason code, if it was lost."""
+
+
 class Generation(Struct):
     """One agreed membership."""
 
@@ -334,10 +343,8 @@ class Run:
     """The first loss or failure during a planned change."""
     outcome: tuple[Reason, str] | None = None
     """The cause to record if the nodes that are gathering now never form a generation."""
-    last_gone: tuple[str, float] = ("", -math.inf)
-    """The last node that left during a gathering, and when."""
-    last_loss: str = ""
-    """The reason code for that node, if it was lost."""
+    last_gone: Gone = field(default_factory=Gone)
+    """The last node that left during a gathering."""
     scale_ups: deque[float] = field(default_factory=lambda: deque(maxlen=SCALE_UPS_KEPT))
     flaps: Flaps = field(default_factory=Flaps)
     arrivals: int = 0
