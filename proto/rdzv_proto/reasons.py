@@ -39,6 +39,10 @@ class Reason(enum.Enum):
         "Nodes are alive but have not joined again, because their old workers are still running.",
         "Find out why those workers take so long to exit after SIGTERM. Only torchrun sends one.",
     )
+    LEAVING = (
+        "An elastic job is stopping, and its nodes leave when their workers have saved.",
+        "Wait. If the save takes too long, look at what these workers are doing.",
+    )
     WARMING_UP = (
         "An elastic run needs nodes whose workers have not reached `elastic()` yet.",
         "Look at what these workers are doing. A spare or a lower minimum avoids the wait.",

@@ -14,16 +14,16 @@ from rdzv_proto.reasons import REASONS, Reason
 FAILED_MS = 24 * 3_600_000
 """A failure needs a look for this long, which covers last night."""
 
-PATIENCE_MS = {"starting": 60_000, "paused": 2_000}
-"""These states are normal for this long. Importing torch and building a model takes less."""
+PATIENCE_MS = {"starting": 60_000, "paused": 2_000, "stopping": 60_000}
+"""These states are normal for this long. A model is usually built or saved in less time."""
 
 REFUSED_SHOWN_MAX = 8
 """More rows would push the rest off the screen. The JSON has all of them."""
 
 GROUPS = ("trouble", "running", "ended")
 _STATES = (
-    "stuck", "waiting", "restarting", "paused", "starting", "running", "failed", "stopped",
-    "closed", "finished", "ended", "idle",
+    "stuck", "waiting", "restarting", "paused", "starting", "stopping", "running", "failed",
+    "stopped", "closed", "finished", "ended", "idle",
 )  # fmt: skip
 """The most urgent comes first."""
 
@@ -43,11 +43,13 @@ _LIVE = {
     Reason.WORLDS_FAIL: "stuck",
     Reason.MASTER_UNREACHABLE: "stuck",
     Reason.STOPPING_WORKERS: "restarting",
+    Reason.LEAVING: "stopping",
     Reason.SERVER_READ_ONLY: "stuck",
 }
-_CHANGING = (Reason.STOPPING_WORKERS.code, Reason.SERVER_READ_ONLY.code)
+_CHANGING = (Reason.STOPPING_WORKERS.code, Reason.LEAVING.code, Reason.SERVER_READ_ONLY.code)
 _CAUSES: dict[Reason | None, str] = {
     Reason.WARMING_UP: "the workers of {late} are still starting",
+    Reason.LEAVING: "the workers of {late} may still be saving",
     Reason.NODE_DISCONNECTED: "{late} lost the connection to the server",
     Reason.WORKERS_STARTING: "the workers of {late} have not reached init_process_group",
     Reason.FINISHED_EARLY: "{late} has finished, but was never seen in init_process_group",
@@ -222,6 +224,7 @@ def _late_state(run: msg.RunStatus, reason: Reason | None) -> str:
     return {
         Reason.NODE_DISCONNECTED: "disconnected",
         Reason.WARMING_UP: "warming",
+        Reason.LEAVING: "stopping",
         Reason.WORKERS_STARTING: "starting",
         Reason.FINISHED_EARLY: "finished",
         Reason.WORKERS_LOADING: "starting",

@@ -2,6 +2,7 @@
 
 import pytest
 
+from rdzv.cli.verdict import judge
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.rules.quorum import SAVING
@@ -48,6 +49,17 @@ def test_a_world_whose_last_node_saves_before_it_leaves_is_about_to_change(lab: 
     assert (lab.status().phase, lab.status().changing) == ("live", False)
     survivor.ask(msg.Saving(for_ms=1000 * SAVE_S, leaves=True))
     assert (lab.status().phase, lab.status().changing) == ("live", True)
+
+
+def test_a_job_that_saves_after_a_cancel_shows_as_stopping_since_then(lab: Lab) -> None:
+    nodes = training(lab, policy(2), "a", "b")
+    beat_all(lab, nodes, 600)
+    for node in nodes:
+        node.ask(msg.Saving(for_ms=1000 * SAVE_S, leaves=True))
+        beat_all(lab, nodes, 10)
+    assert blamed(lab) == ("Leaving", ["a", "b"])
+    shown = judge(lab.status())
+    assert (shown.state, shown.since, shown.group) == ("stopping", "for 20 s", "running")
 
 
 def test_a_node_with_the_state_does_not_wait(lab: Lab) -> None:
