@@ -249,6 +249,7 @@ class Resources:
         self.sockets = with_more_queues(listeners(config.host, config.port))
         self.http = http_sockets(config)
         self._held = _hold_ipv6_side(self.sockets)
+        self._http_held = _hold_ipv6_side(self.http) if self.http else []
         descriptors = _raise_nofile()
         _reserve_descriptors(self.sockets[0], min(descriptors, DESCRIPTORS_RESERVED))
         total = capacity(descriptors)
@@ -261,8 +262,9 @@ class Resources:
             sock.close()
 
     def close_http(self) -> None:
-        while self.http:
-            self.http.pop().close()
+        for sockets in (self.http, self._http_held):
+            while sockets:
+                sockets.pop().close()
 
     def close(self) -> None:
         self.close_port()

@@ -3,6 +3,7 @@
 import json
 import signal
 import subprocess
+import sys
 
 import pytest
 
@@ -45,6 +46,22 @@ def test_a_barrier_timeout_names_the_arrivals(cluster: Cluster) -> None:
     assert "1 of 2 arrived within 0.3 s" in line
     assert "alice" in line
     assert "RDZV-E009" in line
+
+
+def test_ctrl_c_while_the_command_loads_prints_no_traceback() -> None:
+    script = (
+        "import signal, sys\n"
+        "from rdzv.__main__ import main\n"
+        "def interrupt(event, args):\n"
+        "    if event == 'import' and args[0] == 'click':\n"
+        "        signal.default_int_handler(signal.SIGINT, None)\n"
+        "sys.addaudithook(interrupt)\n"
+        "main()\n"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, timeout=TIMEOUT_S, check=False
+    )
+    assert (done.returncode, done.stderr) == (-signal.SIGINT, b"")
 
 
 @pytest.mark.slow

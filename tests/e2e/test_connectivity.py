@@ -3,21 +3,24 @@
 import itertools
 import re
 import shutil
+import signal
 import socket
 import time
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
 from rdzv_server.net.listen import BACKLOG
 from tests.kit.agents import in_world
+from tests.kit.browser import start_ui
 from tests.kit.cluster import Cluster, need_root
 from tests.kit.hosts_file import HostsFile
 from tests.kit.peer import Peer
 from tests.kit.processes import SCRIPTS, execute
-from tests.kit.server import refusal
+from tests.kit.server import RDZV, refusal
 from tests.kit.wait import stays
-from tests.ports import has_ipv6
+from tests.ports import free_port, has_ipv6
 
 needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
 
@@ -272,15 +275,31 @@ def test_b06f_an_ipv6_address_without_brackets_is_an_error_that_shows_them() -> 
 
 
 @needs_ipv6
-def test_a_server_holds_the_ipv6_side_of_its_port_or_warns(cluster: Cluster) -> None:
-    server = cluster.server()
-    other = ("::1", server.port)
+@pytest.mark.parametrize("which", ["main", "http"])
+def test_a_server_holds_the_ipv6_side_of_its_port_or_warns(cluster: Cluster, which: str) -> None:
+    server = cluster.server("--http-port", str(http_port := free_port()))
+    other = ("::1", server.port if which == "main" else http_port)
     with pytest.raises(OSError, match="already in use"):
         socket.create_server(other, family=socket.AF_INET6)
     assert server.stop() == 0
     with socket.create_server(other, family=socket.AF_INET6):
         server.start()
-        assert f"port={server.port}" in server.logged("ipv6_side_taken")
+        assert f"port={other[1]}" in server.logged("ipv6_side_taken")
+
+
+@needs_ipv6
+def test_nobody_else_answers_for_the_page_at_localhost(cluster: Cluster) -> None:
+    server = cluster.server()
+    ui, link = start_ui(cluster, server.endpoint)
+    other = ("::1", urlsplit(link).port)
+    with pytest.raises(OSError, match="already in use"):
+        socket.create_server(other, family=socket.AF_INET6)
+    ui.signal(signal.SIGINT)
+    assert ui.wait() == 0
+    with socket.create_server(other, family=socket.AF_INET6):
+        late = cluster.spawn(*RDZV, "--server", server.endpoint, "ui", "--port", str(other[1]))
+        assert late.wait() == 1
+    assert f"cannot listen on [::1]:{other[1]}" in late.log
 
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])

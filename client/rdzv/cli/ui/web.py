@@ -135,17 +135,33 @@ async def serve(target: Target, host: str, port: int, password: str, *, in_link:
     )  # fmt: skip
     await runner.setup()
     try:
-        try:
-            await web.TCPSite(runner, host, port).start()
-        except OSError as error:
-            text = f"cannot listen on {Endpoint(host, port)}: {error.strerror}"
-            raise click.ClickException(f"{text}; choose another --host or --port") from None
-        _announce(runner.addresses[0][0], runner.addresses[0][1], password if in_link else "")
+        await _listen(runner, host, port)
+        host, port = runner.addresses[0][:2]
+        if host == "127.0.0.1" and len(runner.addresses) == 1 and _has_ipv6():
+            # A browser tries `localhost` there first, and would give another user the password.
+            await _listen(runner, "::1", port)
+        _announce(host, port, password if in_link else "")
         await stop.wait()
     finally:
         await runner.cleanup()
         for number in signals:  # The loop would first close the socket that they write to.
             loop.remove_signal_handler(number)
+
+
+async def _listen(runner: web.AppRunner, host: str, port: int) -> None:
+    try:
+        await web.TCPSite(runner, host, port).start()
+    except OSError as error:
+        text = f"cannot listen on {Endpoint(host, port)}: {error.strerror}"
+        raise click.ClickException(f"{text}; choose another --host or --port") from None
+
+
+def _has_ipv6() -> bool:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
 
 
 def _is_our_fault(record: logging.LogRecord) -> bool:
