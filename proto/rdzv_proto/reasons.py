@@ -39,7 +39,7 @@ class Reason(enum.Enum):
         "Nodes are alive but have not joined again, because their old workers are still running.",
         "Find out why those workers take so long to exit after SIGTERM. Only torchrun sends one.",
     )
-    LEAVING = (
+    STOPPING = (
         "An elastic job is stopping, and its nodes leave when their workers have saved.",
         "Wait. If the save takes too long, look at what these workers are doing.",
     )

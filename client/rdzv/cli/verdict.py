@@ -43,13 +43,13 @@ _LIVE = {
     Reason.WORLDS_FAIL: "stuck",
     Reason.MASTER_UNREACHABLE: "stuck",
     Reason.STOPPING_WORKERS: "restarting",
-    Reason.LEAVING: "stopping",
+    Reason.STOPPING: "stopping",
     Reason.SERVER_READ_ONLY: "stuck",
 }
-_CHANGING = (Reason.STOPPING_WORKERS.code, Reason.LEAVING.code, Reason.SERVER_READ_ONLY.code)
+_CHANGING = (Reason.STOPPING_WORKERS.code, Reason.STOPPING.code, Reason.SERVER_READ_ONLY.code)
 _CAUSES: dict[Reason | None, str] = {
     Reason.WARMING_UP: "the workers of {late} are still starting",
-    Reason.LEAVING: "the workers of {late} may still be saving",
+    Reason.STOPPING: "the workers of {late} may still be saving",
     Reason.NODE_DISCONNECTED: "{late} lost the connection to the server",
     Reason.WORKERS_STARTING: "the workers of {late} have not reached init_process_group",
     Reason.FINISHED_EARLY: "{late} has finished, but was never seen in init_process_group",
@@ -224,7 +224,7 @@ def _late_state(run: msg.RunStatus, reason: Reason | None) -> str:
     return {
         Reason.NODE_DISCONNECTED: "disconnected",
         Reason.WARMING_UP: "warming",
-        Reason.LEAVING: "stopping",
+        Reason.STOPPING: "stopping",
         Reason.WORKERS_STARTING: "starting",
         Reason.FINISHED_EARLY: "finished",
         Reason.WORKERS_LOADING: "starting",

@@ -66,8 +66,8 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
     changes = untold or reason is Reason.STOPPING_WORKERS
     if run.live is not None and reason is Reason.STOPPING_WORKERS:  # It has no entry yet.
         found = replace(found, age_ms=round((tables.t - run.announced_at) * 1000))
-    if run.live is not None and reason is Reason.LEAVING:
-        found = replace(found, age_ms=round((tables.t - min(run.live.leaving.values())) * 1000))
+    if run.live is not None and reason is Reason.STOPPING:
+        found = replace(found, age_ms=round((tables.t - min(run.live.stopping.values())) * 1000))
     if tables.read_only and changes and reason is not Reason.NODE_DISCONNECTED:
         reason, late = Reason.SERVER_READ_ONLY, []
     absent, source, keeps_order = _missing(run)
@@ -129,8 +129,8 @@ def _while_live(
         return Reason.NODE_DISCONNECTED, away
     if run.asked_to_rejoin and not live.elastic:
         return Reason.STOPPING_WORKERS, [label(member) for member in working]
-    if names := [label(member) for member in working if member.session.id in live.leaving]:
-        return Reason.LEAVING, names
+    if names := [label(member) for member in working if member.session.id in live.stopping]:
+        return Reason.STOPPING, names
     cut_off = {one for one, probe in live.probes.items() if probe.error and not probe.refused}
     if names := [label(member) for member in working if member.session.id in cut_off]:
         return Reason.MASTER_UNREACHABLE, names

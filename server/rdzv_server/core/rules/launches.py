@@ -310,7 +310,7 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]] | None:
     if (first := next(foreign, None)) is None:  # Thousands may wait for the next check.
         return []
     working = (m for m in run.members.values() if m.seat is not None and not m.finished)
-    if generation.leaving or any(member.session.may_be_dead(tables.t) for member in working):
+    if generation.stopping or any(member.session.may_be_dead(tables.t) for member in working):
         return None
     advice = f"{_OWN_ID} If this node is a spare of that job, add --rdzv-conf=spare=yes."
     refused = []

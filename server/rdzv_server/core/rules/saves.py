@@ -17,7 +17,7 @@ UNEVEN_START_S = 5.0
 def note(tables: Tables, session: Session, report: msg.Saving) -> msg.Done:
     if (run := tables.runs.get(session.run_id)) is not None:
         if report.leaves and run.live is not None and session.id in run.live.rank_of:
-            run.live.leaving.setdefault(session.id, tables.t)
+            run.live.stopping.setdefault(session.id, tables.t)
         if not report.for_ms:
             end(tables, run, session)
         elif len(run.saving) < limits.MEMBERS_PER_RUN_MAX:  # Each status walks through them.

@@ -201,7 +201,7 @@ class Generation(Struct):
     """Its workers survive a change of generation, so its end is a pause and not a restart."""
     starting: set[int] = msgspec.field(default_factory=set)
     """Session ids of participants whose workers are not up yet. It is not stored."""
-    leaving: dict[int, float] = msgspec.field(default_factory=dict)
+    stopping: dict[int, float] = msgspec.field(default_factory=dict)
     """Since when each of these sessions has been saving in order to leave. It is not stored."""
     ended: msg.Ended | None = None
     communicators: Communicators = msgspec.field(default_factory=Communicators)

@@ -57,7 +57,7 @@ def test_a_job_that_saves_after_a_cancel_shows_as_stopping_since_then(lab: Lab) 
     for node in nodes:
         node.ask(msg.Saving(for_ms=1000 * SAVE_S, leaves=True))
         beat_all(lab, nodes, 10)
-    assert blamed(lab) == ("Leaving", ["a", "b"])
+    assert blamed(lab) == ("Stopping", ["a", "b"])
     shown = judge(lab.status())
     assert (shown.state, shown.since, shown.group) == ("stopping", "for 20 s", "running")
 
