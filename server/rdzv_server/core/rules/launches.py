@@ -31,6 +31,9 @@ ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX = 0.1, 5.0
 end early, which the join should learn within seconds.
 """
 
+ASK_AGAIN_S_SAVING = 2.0
+"""Nobody knows when a save ends. Each refusal is logged, and a whole job may be asking."""
+
 _OWN_ID = "Give each job its own --rdzv-id (or PET_RDZV_ID, if the launcher has no such flag)."
 
 
@@ -259,22 +262,27 @@ def check_exclusive(tables: Tables, run: Run, session: Session, launch: Launch |
 
 
 def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Refused) -> Refused:
-    """Make a mismatch provisional if the job that it is about has probably died.
+    """Make a mismatch provisional if the job that it is about is stopping, or has probably died.
 
-    The client then repeats its join, until that job's nodes have expired or one of them is back.
+    The client then repeats its join, until that job's nodes are gone or one of them is back.
     """
     sessions = (member.session for member in run.members.values() if not member.successor)
-    left_s = 0.0
+    stopping = {} if run.generation is None else run.generation.stopping
+    left_s, saves = 0.0, False
     for one in sessions:
-        if not one.may_be_dead(tables.t):
+        if one.may_be_dead(tables.t):
+            # A server that is cut off spares them until it has heard the new node for a while.
+            spared_s = silence.VISIT_S + one.lease_s
+            expires_s = leases.expires_at(tables, one) - tables.t
+            left_s = max(left_s, spared_s if one.cut_off else expires_s)
+        elif one.id in stopping:
+            left_s, saves = max(left_s, ASK_AGAIN_S_SAVING), True
+        else:
             return mismatch
-        # A server that is cut off stops sparing them once it has heard the new node for a while.
-        spared_s = silence.VISIT_S + one.lease_s
-        left_s = max(left_s, spared_s if one.cut_off else leases.expires_at(tables, one) - tables.t)
-    action = (
-        f"No node of that job answers, and they expire in {words.seconds(left_s)}. "
-        "Try again then, or use another run id."
-    )
+    until = f"No node of that job answers, and they expire in {words.seconds(left_s)}."
+    if saves:
+        until = "That job is stopping, and ends when its workers have saved."
+    action = f"{until} Try again then, or use another run id."
     timeout_ms = ask.policy.join_timeout_ms if ask.timeout_ms is None else ask.timeout_ms
     pause_s = min(left_s + ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX)
     if timeout_ms / 1000 <= left_s + ASK_AGAIN_S_MIN:

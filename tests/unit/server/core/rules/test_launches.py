@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Launch, Notice, Saving
 from rdzv_server.core.events import StorageTrouble
-from tests.lab import Lab, Node, beat_all, policy, refused
+from tests.lab import Lab, Node, beat_all, policy, refused, some
 from tests.unit.server.core.rules.test_history import entries
 
 PLAIN = Launch(user="ann", script="/a/train.py", arguments=b"1")
@@ -113,6 +113,23 @@ def test_a_resubmission_with_other_arguments_waits_while_the_cancelled_job_saves
     first.ask(Saving(for_ms=0))
     first.leave("drained")
     assert second.joined is not None
+
+
+def test_a_resubmission_of_another_size_asks_again_until_the_cancelled_job_has_saved(
+    lab: Lab,
+) -> None:
+    def asks_again(name: str) -> bool:
+        return bool(some(join(lab, name, PLAIN).error).retry_after_ms)
+
+    first, second = (join(lab, name, PLAIN, 2, 2) for name in "ab")
+    first.ask(Saving(for_ms=60_000, leaves=True))
+    assert not asks_again("c"), "the job may go on with its other node"
+    second.ask(Saving(for_ms=60_000, leaves=True))
+    for node in (first, second):
+        assert asks_again(f"before-{node.node_id}")
+        node.ask(Saving(for_ms=0))
+        node.leave("drained")
+    assert join(lab, "d", PLAIN).joined is not None
 
 
 @pytest.mark.parametrize("speaks_again", [False, True])
