@@ -146,6 +146,8 @@ def _state(run: msg.RunStatus, reason: Reason | None) -> str:
         return "running" if reason is None else _LIVE.get(reason, "running")
     if run.phase not in ("forming", "last_call"):
         return "closed" if run.phase == "closed" else _ENDS.get(reason, "failed")
+    if reason is Reason.STOPPING:
+        return "stopping"
     if (
         change is None
         or change.event == "start"

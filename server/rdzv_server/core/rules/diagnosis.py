@@ -66,8 +66,9 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
     changes = untold or reason is Reason.STOPPING_WORKERS
     if run.live is not None and reason is Reason.STOPPING_WORKERS:  # It has no entry yet.
         found = replace(found, age_ms=round((tables.t - run.announced_at) * 1000))
-    if run.live is not None and reason is Reason.STOPPING:
-        found = replace(found, age_ms=round((tables.t - min(run.live.stopping.values())) * 1000))
+    if run.generation is not None and reason is Reason.STOPPING:
+        since = min(run.generation.stopping.values())
+        found = replace(found, age_ms=round((tables.t - since) * 1000))
     if tables.read_only and changes and reason is not Reason.NODE_DISCONNECTED:
         reason, late = Reason.SERVER_READ_ONLY, []
     absent, source, keeps_order = _missing(run)
@@ -102,6 +103,9 @@ def _while_forming(tables: Tables, run: Run) -> tuple[Reason, list[str]]:
     stopping = [label(member) for member in awaited if not member.session.suspect]
     if not run.joins and run.outcome is not None and run.outcome[0] is Reason.JOIN_TIMEOUT:
         return Reason.JOIN_TIMEOUT, []
+    cancelled = {} if run.generation is None else run.generation.stopping
+    if stopping and all(member.session.id in cancelled for member in run.members.values()):
+        return Reason.STOPPING, stopping
     if run.reason == ONLY_SPARES:
         return Reason.ONLY_SPARES, []
     if run.reason == SAVING and run.saving:

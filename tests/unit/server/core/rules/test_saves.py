@@ -60,6 +60,9 @@ def test_a_job_that_saves_after_a_cancel_shows_as_stopping_since_then(lab: Lab) 
     assert blamed(lab) == ("Stopping", ["a", "b"])
     shown = judge(lab.status())
     assert (shown.state, shown.since, shown.group) == ("stopping", "for 20 s", "running")
+    nodes[0].leave("drained")
+    assert blamed(lab) == ("Stopping", ["b"])
+    assert (judge(lab.status()).state, judge(lab.status()).since) == ("stopping", "for 20 s")
 
 
 def test_a_node_with_the_state_does_not_wait(lab: Lab) -> None:
