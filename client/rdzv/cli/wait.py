@@ -237,7 +237,9 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
         # Nodes come back to a new server that lacks their run. Otherwise it forgot an ended run.
         if now.has_restarted_since(before) or old is None or old.phase in ("ended", "idle"):
             return None
-        return 0 if goal == "ended" else EXIT_FAILED
+        if goal == "ended":
+            return 0
+        return None if _is_over(old) else EXIT_FAILED
     if new.phase == "ended" and new.phase_age_ms < _return_ms(new):
         return None
     if goal == "ended":
@@ -266,12 +268,17 @@ def _return_ms(end: RunStatus) -> int:
 def _is_still_queued(before: Sighting, now: Sighting, end: RunStatus) -> bool:
     """True if the job has not come yet, and `end` is that of an earlier one with its run id."""
     old = before.status
-    if old is not None and (old.phase, old.fence) == ("ended", end.fence):
+    if old is not None and _is_over(old) and old.fence == end.fence:
         return True
-    has_come = before.unstored if old is None else old.phase not in ("ended", "idle")
+    has_come = before.unstored if old is None else not (_is_over(old) or old.phase == "idle")
     # A repair drops the fence, and a restored state may show any earlier job.
     is_new = end.fence is not None and now.changed_at >= before.at
     return now.has_restarted_since(before) and not (has_come or is_new)
+
+
+def _is_over(status: RunStatus) -> bool:
+    """A cancelled job that still saves will not be live again."""
+    return status.phase == "ended" or diagnosis(status).code == Reason.STOPPING.code
 
 
 def _disconnected(status: RunStatus) -> list[str]:

@@ -43,8 +43,12 @@ END = msg.HistoryEntry(number=1, at_ms=0, event="end", code="Finished", reason="
 YESTERDAY = msg.Diagnosis(change=END, age_ms=86_400_000)
 REFUSED = Sighting(1, replace(some(DROPPED[1].status), diagnosis=msg.Diagnosis(code="NodeRefused")))
 RESTORED = Sighting(1, replace(some(seen("ended").status), diagnosis=YESTERDAY), instance="new")
+STOPPING = msg.Diagnosis(code="Stopping")
+SAVING = Sighting(1, replace(some(seen("live", changing=True).status), diagnosis=STOPPING))
 
 COURSES = {
+    "is queued, and the saving job is forgotten": ("live", [SAVING, ABSENT, seen("live", 2)], 0),
+    "is queued behind a save": ("live", [SAVING, seen("ended", 1, "drained"), seen("live", 2)], 0),
     "returns with a mended token": ("ended", [seen("live"), REFUSED, seen("ended", 2)], 0),
     "is queued during a repair": ("live", [seen("ended"), REPAIRED[1], seen("live", 2)], 0),
     "is queued during a restore": ("live", [seen("ended", 2), RESTORED, seen("live", 3)], 0),
