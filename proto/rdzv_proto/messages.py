@@ -272,7 +272,9 @@ class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     removed: list[OptionalName] = []
     """Up to 8 nodes that dropped out."""
     last_code: OptionalName = ""
-    """At an end, the reason code for the last node that went, if that one was lost."""
+    """At an end, the reason code for the last node that went, if that one was lost. It becomes
+    `NodeRefused` if a lost node turns out to be alive, but is refused for its credentials.
+    """
 
 
 class RefusedNode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

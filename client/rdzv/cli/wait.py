@@ -25,7 +25,6 @@ from rdzv.cli.common import (
 )
 from rdzv.cli.verdict import diagnosis, judge, state_age_ms
 from rdzv.errors import RdzvError, RequestTimeout, Unauthenticated, UnknownRun, Unreachable
-from rdzv_proto.errors import ErrorCode
 from rdzv_proto.limits import DURATION_MS_MAX
 from rdzv_proto.messages import RunStatus
 from rdzv_proto.reasons import Reason
@@ -42,9 +41,6 @@ RETURN_MS = {
 """How long a run that ended for this reason may come back. Nodes try for five minutes by default.
 A closed connection usually means a kill, but proxies restart too.
 """
-
-RETRY_MS = 10_000
-"""A refused node tries again every 2 s, or later if it has several servers to try."""
 
 ENDS = ("ended", "closed")
 
@@ -258,11 +254,8 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
 def _return_ms(end: RunStatus) -> int:
     """Return how long after this end a node may come back."""
     found = diagnosis(end)
-    codes = {found.code, "" if found.change is None else found.change.last_code}
-    tries = (row.age_ms for row in found.refused if row.code == ErrorCode.UNAUTHENTICATED)
-    if Reason.NODE_LOST.code in codes and min(tries, default=math.inf) < RETRY_MS:
-        codes.add(Reason.NODE_REFUSED.code)  # Its first refusal came only after its loss.
-    return max(RETURN_MS.get(code, 0) for code in codes)
+    last_code = "" if found.change is None else found.change.last_code
+    return max(RETURN_MS.get(found.code, 0), RETURN_MS.get(last_code, 0))
 
 
 def _is_still_queued(before: Sighting, now: Sighting, end: RunStatus) -> bool:

@@ -15,6 +15,7 @@ from rdzv_proto.errors import ErrorCode, info
 from rdzv_proto.limits import TEXT_CHARS_MAX
 from rdzv_proto.messages import AnyRequest, Error, HelloNode, Join, Policy, RefusedNode
 from rdzv_proto.names import label
+from rdzv_proto.reasons import Reason
 from rdzv_server.core.events import AuthFailed
 from rdzv_server.core.rules import words
 from rdzv_server.core.state.refused_nodes import NODES_PER_RUN_MAX
@@ -66,13 +67,25 @@ def note(tables: Tables, node: HelloNode | Session, peer: str, error: Error) -> 
     table, name = tables.refused, label(node)
     if error.code in _STRANGERS:  # It must not write sentences into the status.
         table, name = tables.strangers, name if _HOST_NAME.fullmatch(name) else peer or "?"
-        session = tables.nodes.get((run_id, node.node_id))
-        if (
-            session is not None and session.incarnation == node.incarnation
-        ):  # A name proves nothing.
-            session.locked_out = session.suspect
+        _note_lockout(tables, run_id, node)
     row = RefusedNode(run=run_id, node=name, peer=peer, code=error.code, reason=text)
     table.add(tables.t, row, tables.runs)
+
+
+def _note_lockout(tables: Tables, run_id: str, node: HelloNode | Session) -> None:
+    """A refused process is alive. Only its incarnation proves who it is, and its name does not."""
+    session = tables.nodes.get(key := (run_id, node.node_id))
+    known = session or tables.lost.get(key)
+    if known is None or known.incarnation != node.incarnation:
+        return
+    if session is not None:
+        session.locked_out = session.suspect
+    end = tables.histories.current(run_id)
+    if end is None or end.event != "end" or end.last_code == Reason.NODE_REFUSED.code:
+        return
+    if Reason.NODE_LOST.code in (end.code, end.last_code):  # Its first refusal came too late.
+        tables.histories.put(run_id, replace(end, last_code=Reason.NODE_REFUSED.code))
+        tables.save("history", run_id, end.number)
 
 
 def admitted(tables: Tables, session: Session) -> None:

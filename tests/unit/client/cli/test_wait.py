@@ -90,7 +90,7 @@ def test_only_the_last_answer_ends_the_wait(
         ("Abandoned", "", None, False),
         ("Abandoned", "NodeSilent", None, True),
         ("NodeLost", "NodeRefused", None, True),
-        ("NodeLost", "NodeLost", 1_000, True),
+        ("NodeLost", "NodeLost", 1_000, False),  # Any stranger can cause such a refusal.
         ("NodeLost", "NodeLost", 60_000, False),
         ("Finished", "", 1_000, False),
     ],

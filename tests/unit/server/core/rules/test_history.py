@@ -316,6 +316,20 @@ def test_a_node_whose_token_was_revoked_does_not_look_dead(lab: Lab, own: bool) 
     assert entries(lab)[0].code == ("NodeRefused" if own else "NodeLost")
 
 
+@pytest.mark.parametrize("own", [True, False], ids=["its process", "a stranger with its name"])
+def test_a_refusal_after_the_end_shows_that_a_lost_node_is_alive(lab: Lab, own: bool) -> None:
+    (a,) = lab.world("a", rules=policy(1))
+    a.lose()
+    lab.advance(10)
+    assert entries(lab)[0].last_code == "NodeLost"
+    hello = msg.HelloNode(
+        run=RUN, node_id="a", name="a", incarnation=a.incarnation if own else bytes(16)
+    )
+    lab.handle(AuthFailed(hello=hello, peer_host=a.peer, reason="wrong token"))
+    lab.restart()
+    assert entries(lab)[0].last_code == ("NodeRefused" if own else "NodeLost")
+
+
 @pytest.mark.parametrize("is_silent", [False, True])
 @pytest.mark.parametrize("has_run", [False, True])
 def test_an_end_says_how_its_last_node_was_lost(lab: Lab, has_run: bool, is_silent: bool) -> None:
