@@ -1066,9 +1066,11 @@ class Saving(Request, frozen=True, kw_only=True):
     op = "saving"
     answer = "done"
     for_ms: Ms
-    """How long they may take. With 0, they have exited."""
+    """How long they may take. With 0 and without `leaves`, they have exited."""
     leaves: bool = False
-    """The node leaves the job after that, so its place becomes free."""
+    """The node is about to leave the job, so its place becomes free. Any agent that gets a stop
+    signal reports just this, with a `for_ms` of 0.
+    """
 
 
 # --- looking at the server --------------------------------------------------------------------

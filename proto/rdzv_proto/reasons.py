@@ -40,8 +40,8 @@ class Reason(enum.Enum):
         "Find out why those workers take so long to exit after SIGTERM. Only torchrun sends one.",
     )
     STOPPING = (
-        "An elastic job is stopping, and its nodes leave when their workers have saved.",
-        "Wait. If the save takes too long, look at what these workers are doing.",
+        "All nodes are about to leave, but their workers have not exited yet and may be saving.",
+        "Wait. If it takes too long, look at what these workers are doing.",
     )
     WARMING_UP = (
         "An elastic run needs nodes whose workers have not reached `elastic()` yet.",

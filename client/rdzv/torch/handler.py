@@ -52,7 +52,7 @@ from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, 
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.port import LOOPBACK, ReservedPort
 from rdzv.torch.workers import Workers, find, signal_group
-from rdzv_proto.messages import Done, Finished
+from rdzv_proto.messages import Done, Finished, Saving
 
 log = logging.getLogger("rdzv")
 
@@ -450,6 +450,7 @@ class RdzvHandler(RendezvousHandler):
         supervisor = self._supervisor
         self._got_sigterm |= number == signal.SIGTERM
         if number == signal.SIGTERM and supervisor is not None and supervisor.takes_sigterm:
+            self._announce_leave()
             supervisor.leave("it got SIGTERM")
         else:
             self._prepare_to_stop()
@@ -457,9 +458,15 @@ class RdzvHandler(RendezvousHandler):
 
     def _prepare_to_stop(self) -> None:
         """Call this before torch passes a signal on to the workers."""
+        self._announce_leave()
         if self._supervisor is not None:
             self._supervisor.note_signal()
             self._kill_unplaced_workers()
+
+    def _announce_leave(self) -> None:
+        """The workers may take long to exit, and the next job may come meanwhile."""
+        if os.getpid() == self._pid:  # A forked worker inherits the signal handler.
+            self._node.engine.submit(Saving(for_ms=0, leaves=True), lambda _: None)
 
     def _kill_unplaced_workers(self) -> None:
         """On a signal, a provisional rank 0 might save untrained weights over the checkpoint."""

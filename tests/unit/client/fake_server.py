@@ -144,6 +144,7 @@ class FakeServer:
             msg.Join: lambda m: joined(),
             msg.Finished: lambda m: msg.Done(),
             msg.Leave: lambda m: msg.Done(),
+            msg.Saving: lambda m: msg.Done(),
             msg.MasterProbe: lambda m: msg.Done(),
             msg.WorkersUp: lambda m: msg.Done(),
             msg.ShowHistory: lambda m: msg.HistoryPage(),

@@ -133,8 +133,8 @@ def _while_live(
         return Reason.NODE_DISCONNECTED, away
     if run.asked_to_rejoin and not live.elastic:
         return Reason.STOPPING_WORKERS, [label(member) for member in working]
-    if names := [label(member) for member in working if member.session.id in live.stopping]:
-        return Reason.STOPPING, names
+    if working and all(member.session.id in live.stopping for member in working):
+        return Reason.STOPPING, [label(member) for member in working]
     cut_off = {one for one, probe in live.probes.items() if probe.error and not probe.refused}
     if names := [label(member) for member in working if member.session.id in cut_off]:
         return Reason.MASTER_UNREACHABLE, names

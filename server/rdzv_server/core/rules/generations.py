@@ -315,6 +315,7 @@ def finish(tables: Tables, run: Run, member: Member) -> None:
         tables.answer(member.session, join.request_id, refusal.reply(), keep=True)
     member.finished = True
     generation.finished.add(member.session.id)
+    generation.stopping.pop(member.session.id, None)  # Its place will not be free.
     tables.save("end", run.id)
     tables.save_hints(member)
     roster.release_hint(run, member)

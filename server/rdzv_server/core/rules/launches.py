@@ -281,7 +281,7 @@ def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Ref
             return mismatch
     until = f"No node of that job answers, and they expire in {words.seconds(left_s)}."
     if saves:
-        until = "That job is stopping, and ends when its workers have saved."
+        until = "That job is stopping, and ends when its workers have exited."
     action = f"{until} Try again then, or use another run id."
     timeout_ms = ask.policy.join_timeout_ms if ask.timeout_ms is None else ask.timeout_ms
     pause_s = min(left_s + ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX)

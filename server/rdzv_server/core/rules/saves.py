@@ -15,14 +15,17 @@ UNEVEN_START_S = 5.0
 
 
 def note(tables: Tables, session: Session, report: msg.Saving) -> msg.Done:
-    if (run := tables.runs.get(session.run_id)) is not None:
-        if report.leaves and run.live is not None and session.id in run.live.rank_of:
-            run.live.stopping.setdefault(session.id, tables.t)
-        if not report.for_ms:
-            end(tables, run, session)
-        elif len(run.saving) < limits.MEMBERS_PER_RUN_MAX:  # Each status walks through them.
-            run.saving[session.id] = tables.t + report.for_ms / 1000
-            tables.touch(run)
+    if (run := tables.runs.get(session.run_id)) is None:
+        return msg.Done()
+    if report.leaves:
+        world = run.generation
+        if world is not None and session.id in world.rank_of and session.id not in world.finished:
+            world.stopping.setdefault(session.id, tables.t)
+    elif not report.for_ms:
+        end(tables, run, session)
+    if report.for_ms and len(run.saving) < limits.MEMBERS_PER_RUN_MAX:  # Each status lists them.
+        run.saving[session.id] = tables.t + report.for_ms / 1000
+        tables.touch(run)
     return msg.Done()
 
 

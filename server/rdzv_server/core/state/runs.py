@@ -202,7 +202,7 @@ class Generation(Struct):
     starting: set[int] = msgspec.field(default_factory=set)
     """Session ids of participants whose workers are not up yet. It is not stored."""
     stopping: dict[int, float] = msgspec.field(default_factory=dict)
-    """Since when each of these sessions has been saving in order to leave. It is not stored."""
+    """Since when each of these sessions has been stopping in order to leave. It is not stored."""
     ended: msg.Ended | None = None
     communicators: Communicators = msgspec.field(default_factory=Communicators)
     previous: msg.Fence | None = None

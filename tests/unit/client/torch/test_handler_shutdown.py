@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal
 import pytest
 
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.messages import Error, Finished, KvAdd, Leave
+from rdzv_proto.messages import Error, Finished, KvAdd, Leave, Saving
 from tests.kit.wait import until
 from tests.unit.client.fake_server import FENCE, PATIENCE_S, FakeServer
 from tests.unit.client.torch.agent import create, rank_0_server
@@ -143,6 +143,17 @@ def test_a_worker_that_dies_of_its_nodes_preemption_does_not_fail_the_job(
             handler._on_signal(signal.SIGTERM, None)
     shut_down_in(handler, ChildFailedError("train.sh", {0: failure}))
     assert [one.kind for one in server.all(Leave)] == [kind]
+
+
+def test_a_stop_signal_is_reported_before_the_workers_have_exited(
+    server: FakeServer, handler: RdzvHandler
+) -> None:
+    from torch.distributed.elastic.multiprocessing.api import SignalException
+
+    handler.next_rendezvous()
+    with pytest.raises(SignalException):
+        handler._on_signal(signal.SIGINT, None)
+    assert server.wait_for(Saving) == Saving(for_ms=0, leaves=True)
 
 
 def test_a_signal_in_flight_is_not_a_worker_failure(

@@ -65,6 +65,32 @@ def test_a_job_that_saves_after_a_cancel_shows_as_stopping_since_then(lab: Lab) 
     assert (judge(lab.status()).state, judge(lab.status()).since) == ("stopping", "for 20 s")
 
 
+def test_a_job_is_not_stopping_because_one_of_its_nodes_is(lab: Lab) -> None:
+    _, b = lab.world("a", "b")
+    b.ask(msg.Saving(for_ms=0, leaves=True))
+    assert (blamed(lab)[0], lab.status().changing) == ("Running", True)
+
+
+@pytest.mark.parametrize("finishes_first", [False, True])
+def test_a_signal_for_a_node_that_finishes_changes_nothing(lab: Lab, finishes_first: bool) -> None:
+    _, b = lab.world("a", "b")
+    asks: list[msg.AnyRequest] = [
+        msg.Saving(for_ms=0, leaves=True),
+        msg.Finished(fence=b.live_fence()),
+    ]
+    for ask in reversed(asks) if finishes_first else asks:
+        b.ask(ask)
+    assert not lab.status().changing
+
+
+def test_a_further_signal_does_not_end_the_wait_for_a_save(lab: Lab) -> None:
+    (old,) = training(lab, policy(1), "a")
+    steps_aside(old)
+    old.ask(msg.Saving(for_ms=0, leaves=True))
+    join(new := lab.node("b", rules=policy(1)))
+    assert (new.joined, lab.status().reason) == (None, SAVING)
+
+
 def test_a_node_with_the_state_does_not_wait(lab: Lab) -> None:
     survivor, old = training(lab, policy(1, 2), "a", "b")
     steps_aside(old)
