@@ -21,6 +21,7 @@ def note(tables: Tables, session: Session, report: msg.Saving) -> msg.Done:
         world = run.generation
         if world is not None and session.id in world.rank_of and session.id not in world.finished:
             world.stopping.setdefault(session.id, tables.t)
+            tables.touch(run)
     elif not report.for_ms:
         end(tables, run, session)
     if report.for_ms and len(run.saving) < limits.MEMBERS_PER_RUN_MAX:  # Each status lists them.

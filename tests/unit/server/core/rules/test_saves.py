@@ -6,7 +6,7 @@ from rdzv.cli.verdict import judge
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.rules.quorum import SAVING
-from tests.lab import Lab, Node, beat_all, policy
+from tests.lab import RUN, Lab, Node, beat_all, policy
 from tests.unit.server.core.rules.test_diagnosis import blamed
 from tests.unit.server.core.rules.test_elastic import join, training
 
@@ -81,6 +81,17 @@ def test_a_signal_for_a_node_that_finishes_changes_nothing(lab: Lab, finishes_fi
     for ask in reversed(asks) if finishes_first else asks:
         b.ask(ask)
     assert not lab.status().changing
+
+
+def test_a_newcomer_does_not_enter_a_job_that_is_stopping(lab: Lab) -> None:
+    rules = policy(1, 2, last_call_s=0)
+    (old,) = training(lab, rules, "a")
+    old.ask(msg.Saving(for_ms=0, leaves=True))
+    join(new := lab.node("b", rules=rules))
+    beat_all(lab, [old, new], 25)
+    assert not lab.core.tables.runs[RUN].announced
+    old.leave("drained")
+    assert new.assignment.world_size == 1
 
 
 def test_a_further_signal_does_not_end_the_wait_for_a_save(lab: Lab) -> None:
