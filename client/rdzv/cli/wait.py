@@ -105,7 +105,9 @@ class _Watch:
             # The nodes have not been told, and a restart would undo it.
             self.before = before or Sighting(now.epoch, None, unstored=True)
             return None, f"{text}, but the server cannot store its state: {why}"
-        self.before = now
+        # An end that is still in doubt would later pass for that of an earlier job.
+        if not (self._goal == "live" and before and status and _may_return(status)):
+            self.before = now
         return code, text
 
 
@@ -236,7 +238,7 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
         if goal == "ended":
             return 0
         return None if _is_over(old) else EXIT_FAILED
-    if new.phase == "ended" and new.phase_age_ms < _return_ms(new):
+    if _may_return(new):
         return None
     if goal == "ended":
         return 0 if new.phase in ENDS else None
@@ -251,11 +253,12 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
     return 0 if new.phase == "live" and not new.changing and not _disconnected(new) else None
 
 
-def _return_ms(end: RunStatus) -> int:
-    """Return how long after this end a node may come back."""
-    found = diagnosis(end)
+def _may_return(status: RunStatus) -> bool:
+    """True if the job has ended, but a node may still come back."""
+    found = diagnosis(status)
     last_code = "" if found.change is None else found.change.last_code
-    return max(RETURN_MS.get(found.code, 0), RETURN_MS.get(last_code, 0))
+    limit_ms = max(RETURN_MS.get(found.code, 0), RETURN_MS.get(last_code, 0))
+    return status.phase == "ended" and status.phase_age_ms < limit_ms
 
 
 def _is_still_queued(before: Sighting, now: Sighting, end: RunStatus) -> bool:

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from rdzv.cli import commands
-from rdzv.cli.wait import Sighting, _is_older, verdict
+from rdzv.cli.wait import Sighting, _is_older, _Watch, verdict
 from rdzv.credentials import Credentials
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
@@ -28,8 +28,8 @@ AWAY = msg.Diagnosis(code="NodeDisconnected", late=["a"])
 IN_DOUBT = Sighting(1, msg.RunStatus(run="r", phase="live", diagnosis=AWAY))
 LOST = msg.Diagnosis(code="StateLost")
 REPAIRED = [
-    Sighting(2, msg.RunStatus(run="r", phase="ended", phase_age_ms=age_ms, diagnosis=LOST))
-    for age_ms in (1_000, 3_600_000)
+    Sighting(2, msg.RunStatus(run="r", phase="ended", phase_age_ms=1000 * s, diagnosis=LOST), at=s)
+    for s in (1, 3_600)
 ]
 SILENT = msg.Diagnosis(code="NodeSilent")
 CUT_OFF = Sighting(1, msg.RunStatus(run="r", phase="ended", diagnosis=SILENT))
@@ -82,6 +82,14 @@ def test_only_the_last_answer_ends_the_wait(
 ) -> None:
     verdicts = [verdict(goal, *pair) for pair in zip([None, *course], course, strict=False)]
     assert verdicts == [*[None] * (len(course) - 1), code]
+    watch = _Watch("r", goal)
+    assert [watch.see(one, str)[0] for one in course] == verdicts
+
+
+@pytest.mark.parametrize("first", [ABSENT, seen("forming"), seen("ended", 2)])
+def test_a_job_whose_last_node_is_killed_before_it_is_live_fails_the_wait(first: Sighting) -> None:
+    watch = _Watch("r", "live")
+    assert [watch.see(one, str)[0] for one in (first, *DROPPED)] == [None, None, 1]
 
 
 @pytest.mark.parametrize(
