@@ -53,8 +53,7 @@ class BaseClient:
             yield
         except RequestTimeout as error:
             self._withdraw("its join timed out")
-            action = "Check that the server is running and reachable, then join again."
-            raise JoinTimeout(error.message, action) from None
+            raise JoinTimeout(error.message, error.action) from None
         except RdzvError as error:
             raise self._with_server(error) from None
         except asyncio.CancelledError:

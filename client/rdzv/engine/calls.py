@@ -2,6 +2,7 @@
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 lazy import asyncio  # Loading it would add a sixth to the time of `rdzv status`.
@@ -57,7 +58,7 @@ class Calls:
             if not answered and timeout_s is not None:
                 waiter.wait(_overtime_s(self.engine, timeout_s, slack_s))
             if waiter.reply is None:
-                raise _timeout(self.engine, call, timeout_s)
+                raise _timeout(self.engine, call, timeout_s, slack_s)
         except BaseException:
             self.engine.forget(call)
             raise
@@ -96,7 +97,7 @@ class AsyncCalls:
 
         def give_up() -> None:
             if not future.done():
-                error = _timeout(self.engine, call, timeout_s)
+                error = _timeout(self.engine, call, timeout_s, slack_s)
                 future.set_exception(error)
 
         def expire(waited_s: float) -> None:
@@ -127,10 +128,21 @@ def _overtime_s(engine: Engine, timeout_s: float, slack_s: float) -> float:
     return min(slack_s, max(0.0, CONNECT_S - timeout_s))
 
 
-def _timeout(engine: Engine, call: Call, timeout_s: float | None) -> RequestTimeout:
-    text = f"{call.message.op}: no answer from {engine.where} for {timeout_s:g} s"
+def _timeout(engine: Engine, call: Call, timeout_s: float | None, slack_s: float) -> RequestTimeout:
+    op, is_join = call.message.op, isinstance(call.message, msg.Join)
+    text = f"{op}: no answer from {engine.where} for {timeout_s:g} s"
+    action = "Check that the server is running and reachable, then join again." if is_join else ""
+    age_s = time.monotonic() - engine.reports.connected_at
     if not engine.connected:
         text += f"; there is no connection (last error: {engine.last_error})"
     elif engine.session.queues(call.request_id):
         text += "; it was never sent, because hundreds of earlier calls are still waiting"
-    return RequestTimeout(text)
+    elif slack_s and age_s < (timeout_s or 0):  # The server is well, but it counts from then.
+        text = (
+            f"{op}: still waiting for other clients after {timeout_s:g} s; "
+            f"the connection to {engine.where} is only {age_s:.0f} s old"
+        )
+        if is_join and (progress := engine.reports.progress.text):
+            text += f" ({progress})"
+        action = f"Check the other clients, or wait longer. `rdzv status {engine.run}` shows them."
+    return RequestTimeout(text, action)

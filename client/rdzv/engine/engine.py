@@ -124,7 +124,7 @@ class Engine:
         """When the last turn of the thread began, and when the next one must begin."""
         self.log = BackgroundLog()
         self._file_trouble = ""
-        self._reports = Reports(self.run, self.where, self.log.log)
+        self.reports = Reports(self.run, self.where, self.log.log)
         self._revocations = Revocations()
         self._on_view = on_view
         self._callbacks: dict[int, Callback] = {}
@@ -265,16 +265,16 @@ class Engine:
         """Validate a join, and let the progress lines count down to its own timeout."""
         self.session.wire.prepare(join)
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        self._reports.progress.deadline = deadline
+        self.reports.progress.deadline = deadline
 
     @property
     def stands_by(self) -> bool:
         """True if the server has said that the job runs while this node's join waits."""
-        return self._reports.progress.standby
+        return self.reports.progress.standby
 
     def end_join(self) -> None:
         """Stop logging the progress of a join."""
-        self._reports.progress.stop()
+        self.reports.progress.stop()
 
     def on_revoked(self, key: Key, listener: Listener) -> None:
         self._revocations.listen(key, listener)
@@ -375,7 +375,7 @@ class Engine:
         attempt_at = self.session.reconnect.attempt_at
         self._take_inbox()
         until = self._start_threads(now) if self._starts else now + IDLE_S
-        for at in (self.session.next_deadline(), self._reports.progress.due_at):
+        for at in (self.session.next_deadline(), self.reports.progress.due_at):
             if at is not None and at < until:
                 until = at
         self._turned_at, self._due_at = now, until
@@ -390,7 +390,7 @@ class Engine:
             self._look_for_successor()
         else:
             self._wait(until - now)
-            self._reports.tick(time.monotonic())
+            self.reports.tick(time.monotonic())
             if self.session.connected_now and (warning := self._access.expiry_warning()):
                 self.log.log(logging.WARNING, "rdzv[%s] %s", self.run, warning)
 
@@ -545,7 +545,7 @@ class Engine:
             if (callback := self._callbacks.pop(event.request_id, None)) is not None:
                 callback(event.reply)
             return
-        self._reports.take(time.monotonic(), event)
+        self.reports.take(time.monotonic(), event)
         if isinstance(event, NcclRevoked):
             self._revocations.take(event)
         elif isinstance(event, View):

@@ -3,6 +3,7 @@
 Texts from the server are untrusted, so they are escaped here.
 """
 
+import math
 from collections.abc import Callable
 from logging import INFO, WARNING
 
@@ -55,6 +56,12 @@ class ProgressLine:
         last = self._last
         return last is not None and last.standby
 
+    @property
+    def text(self) -> str:
+        """The last progress without its time, or nothing."""
+        last = self._last
+        return "" if last is None else visible(line(self._run, last, None))
+
     def take(self, now: float, progress: Progress) -> str:
         self._ends_at = None if progress.left_ms is None else now + progress.left_ms / 1000
         self._due_at = now + REPEAT_S
@@ -88,6 +95,7 @@ class Reports:
         self._write = write
         self._run, self._where = run, where
         self.progress = ProgressLine(run)
+        self.connected_at = -math.inf
 
     def take(self, now: float, event: Event) -> None:
         match event:
@@ -95,6 +103,8 @@ class Reports:
                 if event.waiting and event.reason and event.ended is None:
                     self._write(INFO, "rdzv[%s] %s", self._run, visible(event.reason))
             case StateChanged():
+                if event.state is SessionState.CONNECTED:
+                    self.connected_at = now
                 self._state_changed(event)
             case ServerUnreachable():
                 self._write(

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -280,6 +281,23 @@ def test_a_barrier_times_out_if_the_server_is_silent(
     server.on(msg.Barrier, None)
     with pytest.raises(RequestTimeout, match="barrier: no answer from"):
         client.join().barrier("b", timeout=0.05)
+
+
+def test_a_timeout_on_a_young_connection_does_not_blame_the_server(
+    server: FakeServer, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A restarted server counts the timeout anew, so its own error comes too late."""
+    for slack in ("SLACK_S", "JOIN_SLACK_S"):
+        monkeypatch.setattr(f"rdzv.operations.{slack}", 0.05)
+    g = client.join()
+    clock = SimpleNamespace(monotonic=lambda: client._engine.reports.connected_at + 0.01)
+    monkeypatch.setattr("rdzv.engine.calls.time", clock)
+    server.on(msg.Barrier, None)
+    server.on(msg.Join, None)
+    with pytest.raises(RequestTimeout, match="barrier: still waiting for other clients"):
+        g.barrier("b", timeout=0.05)
+    with pytest.raises(errors.JoinTimeout, match=r"join: still waiting .* Check the other clients"):
+        client.join(timeout=0.05)
 
 
 def test_an_arrival_is_sent_again_after_a_broken_connection(
