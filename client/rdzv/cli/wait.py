@@ -292,7 +292,8 @@ def _describe(run: str, status: RunStatus | None) -> str:
         return f"run {run} is live with {show.count(status.participants, 'node')}"
     if status.phase in ENDS:
         end = judge(status)
-        return f"run {run} has {'failed' if end.state == 'failed' else 'ended'}: {end.cause}"
+        text = f"run {run} has {'failed' if end.state == 'failed' else 'ended'}: {end.cause}"
+        return text + "; but a node may still come back" * _may_return(status)
     state = "is about to change" if status.phase == "live" else "is waiting"
     missing = f"; missing: {', '.join(status.waiting_for)}" if status.waiting_for else ""
     reason = status.reason or "no node has joined"

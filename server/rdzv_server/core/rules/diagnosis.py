@@ -79,7 +79,7 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         found,
         code=reason.code,
         ready=run.counts.ready,
-        left_ms=_left_ms(tables, run),
+        left_ms=_left_ms(tables, run, reason),
         # Only the names that are shown get sorted. All of them could take 0.4 s for each run.
         late=sorted(late[:most], key=natural_key),
         late_count=len(late),
@@ -212,8 +212,13 @@ def _missing(run: Run) -> _Missing:
     return _Missing(departed, "the last nodes that ran", keeps_order=False)
 
 
-def _left_ms(tables: Tables, run: Run) -> int | None:
-    return None if run.ends_at is None else max(0, round((run.ends_at - tables.t) * 1000))
+def _left_ms(tables: Tables, run: Run, reason: Reason) -> int | None:
+    ends_at, oldest = run.ends_at, next(iter(run.joins.values()), None)
+    if reason is Reason.TOO_FEW_NODES and oldest is not None and oldest.join is not None:
+        # A join that has a timeout of its own does not follow the run's.
+        own = tables.deadlines.get(("wait", oldest.session.id, oldest.join.request_id))
+        ends_at = ends_at if own is None else own
+    return None if ends_at is None else max(0, round((ends_at - tables.t) * 1000))
 
 
 def _recent_restarts(tables: Tables, run_id: str) -> int:

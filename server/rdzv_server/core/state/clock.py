@@ -114,6 +114,9 @@ class Deadlines[K: Hashable]:
     def __len__(self) -> int:
         return len(self._due)
 
+    def get(self, key: K) -> float | None:
+        return self._due.get(key)
+
     def set(self, key: K, at: float) -> None:
         """Set or replace the deadline of a key."""
         self._due[key] = at

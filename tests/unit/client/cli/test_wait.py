@@ -214,6 +214,13 @@ def test_the_close_of_a_restored_earlier_job_ends_the_wait(server: FakeServer) -
     assert len(answers) == 1
 
 
+def test_a_timeout_says_why_an_end_does_not_count_yet(server: FakeServer) -> None:
+    server.runs = {"r": some(CUT_OFF.status)}
+    line = f"--server {server.address} wait r --for ended --timeout 0"
+    result = CliRunner().invoke(commands.command, line)
+    assert (result.exit_code, "a node may still come back" in result.output) == (124, True)
+
+
 def test_a_failure_is_named_as_the_status_names_it(server: FakeServer) -> None:
     change = msg.HistoryEntry(number=1, at_ms=0, event="end", code="NodeFailed", reason="b failed")
     found = msg.Diagnosis(code="NodeFailed", change=change)

@@ -218,7 +218,7 @@ class Supervisor:
                     self._stopping.cancel()
                 self._poll(self._stopping.act(time.monotonic()))
             self._join.end_save()
-            if self._rejoins_for:
+            if self._rejoins_for and not self._signalled:
                 self._join.send("starting", self._rejoins_for)
         finally:
             self.network.close()

@@ -42,6 +42,11 @@ def ask_with_token(lab: Lab, run: str, *asks: msg.AnyRequest) -> Any:
     return [lab.send(wire, number, ask) for number, ask in enumerate(asks, 1)][-1]
 
 
+def test_a_join_with_its_own_timeout_gives_up_then(lab: Lab) -> None:
+    lab.node("a", rules=policy(2, join_timeout_s=600)).join(timeout_ms=30_000)
+    assert found(lab).left_ms == 30_000
+
+
 def test_s41_the_schedulers_list_names_missing_nodes_everywhere(lab: Lab) -> None:
     node, _ = (listed(lab, name, policy(4, join_timeout_s=2)) for name in ("n1", "n4"))
     assert (found(lab).code, found(lab).ready, found(lab).left_ms) == ("TooFewNodes", 2, 2_000)
