@@ -1069,7 +1069,7 @@ class Saving(Request, frozen=True, kw_only=True):
     """How long they may take. With 0 and without `leaves`, they have exited."""
     leaves: bool = False
     """The node is about to leave the job, so its place becomes free. Any agent that gets a stop
-    signal reports just this, with a `for_ms` of 0.
+    signal reports just this, with a `for_ms` of 0. It does outlast a restart of the server.
     """
 
 

@@ -19,6 +19,7 @@ from rdzv.session.auth import Prover, unauthenticated
 from rdzv.session.events import Answered, Event, ServerUnreachable, SessionState, StateChanged
 from rdzv.session.heartbeat import DOUBT_S, Heartbeats
 from rdzv.session.inflight import InFlight
+from rdzv.session.put_off import PutOffJoin
 from rdzv.session.reconnect import Reconnect, hello_s
 from rdzv.session.view import ViewCache
 from rdzv.session.wire import Hello, Wire
@@ -92,10 +93,7 @@ class ClientSession:
         self._resume: msg.Resume | None = None
         self._beats = Heartbeats()
         self._pause_s = 0.0
-        self._put_off: tuple[float, int] | None = None
-        """The time at which to repeat a join that the server has put off, and its request id."""
-        self._put_off_for: tuple[int, str] | None = None
-        """The join and the reason that the user was last told of."""
+        self._put_off = PutOffJoin(self._in_flight)
         self._stands_by: msg.Progress | None = None
         self._stood_by: msg.Progress | None = None
         """The news of the world that runs without this node, now and when the server forgot it."""
@@ -126,6 +124,8 @@ class ClientSession:
             failure = self.failure or msg.Error(code=ErrorCode.CONNECTION_LOST, message="closed")
             self._events.append(Answered(request_id, failure))
             return request_id
+        if isinstance(message, msg.Join):
+            self._events += self._put_off.supersede()
         if (
             self._in_flight.add(request_id, message, len(payload))
             and self.state is SessionState.CONNECTED
@@ -161,9 +161,9 @@ class ClientSession:
     def next_deadline(self) -> float | None:
         if self.state is not SessionState.SUSPENDED:
             beat_at = self._beats.next_at
-            if self._put_off is None or beat_at is None:
+            if self._put_off.due_at is None or beat_at is None:
                 return beat_at
-            return min(beat_at, self._put_off[0])
+            return min(beat_at, self._put_off.due_at)
         plan = self.reconnect
         times = (self._hello_until, plan.attempt_at, plan.warn_at, plan.give_up_at)
         return min(t for t in times if t is not None)
@@ -206,7 +206,7 @@ class ClientSession:
         unanswered, self._hello_until = self._hello_until is not None, None
         self._hello_failed = unanswered
         self._beats.stop()
-        self._put_off = None  # The next connection repeats all requests.
+        self._put_off.due_at = None  # The next connection repeats all requests.
         self.wants_disconnect = self.keep_open = False
         self._out.clear()
         if self.state is SessionState.OVER:
@@ -308,10 +308,8 @@ class ClientSession:
         self._out.append(self.wire.encode(self._in_flight.next_id(), slow))
 
     def _tick_connected(self, now: float) -> None:
-        if self._put_off is not None and now >= self._put_off[0]:
-            request_id, self._put_off = self._put_off[1], None
-            if (join := self._in_flight.get(request_id)) is not None:
-                self._send(request_id, join)
+        if due := self._put_off.take_due(now):
+            self._send(*due)
         beats = self._beats
         if beats.overdue_at is not None and now >= beats.overdue_at:
             self._leave_silent(f"no answer to a heartbeat for {beats.answer_s:.1f} s")
@@ -360,7 +358,7 @@ class ClientSession:
                 if self.reconnect.round_trip.measured(now - self._beats.asked_at):
                     self._beats.due_at = now
             case msg.Error(code=ErrorCode.POLICY_MISMATCH) if message.retry_after_ms:
-                self._join_later(now, request_id, message)
+                self._events += self._put_off.begin(now, request_id, message)
             case _ if self._in_flight.take(request_id) is not None:
                 self._answered(now, request_id, message)
             case _:
@@ -409,20 +407,6 @@ class ClientSession:
             self._beat(now)
         if self.state is SessionState.CONNECTED:
             self._send_queued()
-
-    def _join_later(self, now: float, request_id: int, reply: msg.Error) -> None:
-        """Keep a join that met a dying job, and charge the pause to its timeout."""
-        join = self._in_flight.get(request_id)
-        if not isinstance(join, msg.Join):
-            return
-        if join.timeout_ms is not None:
-            left_ms = max(0, join.timeout_ms - reply.retry_after_ms)
-            self._in_flight.amend(request_id, replace(join, timeout_ms=left_ms))
-        self._put_off = (now + reply.retry_after_ms / 1000, request_id)
-        if self._put_off_for != (request_id, reply.message):
-            self._put_off_for = (request_id, reply.message)
-            text = f"{reply.message}; this node waits, in case that job is stopping or has died"
-            self._events.append(msg.Notice(message=text))
 
     def _acknowledge(self) -> None:
         """Send an extra heartbeat and ignore its reply."""

@@ -230,6 +230,8 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
         member.deferred, member.listed_as = part.deferred, part.listed_as
         member.was_undrained = part.was_undrained
         member.on_trial, member.came_late = part.on_trial, part.came_late
+        if part.stopping:
+            member.stopping_since, run.stopping[member.node_id] = tables.t, member
         roster.enter(run, member)
         # A member that waited for another's hint asks for it again.
         taken = member.drain is None and part.hint in run.hints

@@ -314,6 +314,7 @@ def _session(session: Session) -> records.StoredSession:
             member.was_undrained,
             member.on_trial,
             member.came_late,
+            member.stopping_since is not None,
         ),
     )
 

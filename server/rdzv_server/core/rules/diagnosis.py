@@ -57,7 +57,11 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
             close = _close(tables, run) or change
             return replace(found, code=change.code, age_ms=max(0, tables.wall_ms - close.at_ms))
         return found if run is None or run.policy is None else replace(found, code="")
-    if run.live is None:
+    if run.is_stopping:
+        stopping = [member for member in run.stopping.values() if member.is_working]
+        reason, late = Reason.STOPPING, [label(member) for member in stopping]
+        found = replace(found, age_ms=round((tables.t - (stopping[0].stopping_since or 0)) * 1000))
+    elif run.live is None:
         reason, late = _while_forming(tables, run)
     else:
         reason, late = _while_live(tables, run, run.live, found.recent_restarts)
@@ -66,9 +70,6 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
     changes = untold or reason is Reason.STOPPING_WORKERS
     if run.live is not None and reason is Reason.STOPPING_WORKERS:  # It has no entry yet.
         found = replace(found, age_ms=round((tables.t - run.announced_at) * 1000))
-    if run.generation is not None and reason is Reason.STOPPING:
-        since = min(run.generation.stopping.values())
-        found = replace(found, age_ms=round((tables.t - since) * 1000))
     if tables.read_only and changes and reason is not Reason.NODE_DISCONNECTED:
         reason, late = Reason.SERVER_READ_ONLY, []
     absent, source, keeps_order = _missing(run)
@@ -103,9 +104,6 @@ def _while_forming(tables: Tables, run: Run) -> tuple[Reason, list[str]]:
     stopping = [label(member) for member in awaited if not member.session.suspect]
     if not run.joins and run.outcome is not None and run.outcome[0] is Reason.JOIN_TIMEOUT:
         return Reason.JOIN_TIMEOUT, []
-    cancelled = {} if run.generation is None else run.generation.stopping
-    if stopping and all(member.session.id in cancelled for member in run.members.values()):
-        return Reason.STOPPING, stopping
     if run.reason == ONLY_SPARES:
         return Reason.ONLY_SPARES, []
     if run.reason == SAVING and run.saving:
@@ -128,13 +126,11 @@ def _while_forming(tables: Tables, run: Run) -> tuple[Reason, list[str]]:
 def _while_live(
     tables: Tables, run: Run, live: Generation, recent_restarts: int
 ) -> tuple[Reason, list[str]]:
-    working = [m for m in run.members.values() if m.seat is not None and not m.finished]
+    working = [m for m in run.members.values() if m.is_working]
     if away := [label(member) for member in working if member.session.suspect]:
         return Reason.NODE_DISCONNECTED, away
     if run.asked_to_rejoin and not live.elastic:
         return Reason.STOPPING_WORKERS, [label(member) for member in working]
-    if working and all(member.session.id in live.stopping for member in working):
-        return Reason.STOPPING, [label(member) for member in working]
     cut_off = {one for one, probe in live.probes.items() if probe.error and not probe.refused}
     if names := [label(member) for member in working if member.session.id in cut_off]:
         return Reason.MASTER_UNREACHABLE, names

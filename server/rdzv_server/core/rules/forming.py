@@ -361,7 +361,7 @@ def _announce(tables: Tables, run: Run) -> float | None:
     admissible = max(0, size - world)
     if generation.finished:
         admissible = 0  # The job is nearly done, so a restart is not worth it.
-    if generation.stopping and not run.announced:
+    if run.loses_a_node and not run.announced:
         admissible = 0  # A change comes anyway, and a resubmission must not stop with the old job.
     if admissible == 0 or run.flaps.holds(tables.t):
         run.newcomer_at = None

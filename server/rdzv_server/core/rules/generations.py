@@ -178,8 +178,7 @@ def joined(tables: Tables, run: Run, session: Session) -> Joined:
     if mine not in session.worker_hashes:
         session.worker_hashes = (*session.worker_hashes[1 - WORKER_TOKENS_KEPT :], mine)
     tables.save("session", session.id)
-    until = run.trained_until if generation.elastic else None
-    return Joined(
+    reply = Joined(
         fence=generation.fence,
         group_rank=generation.rank_of[session.id],
         world_size=len(generation.participants),
@@ -189,9 +188,12 @@ def joined(tables: Tables, run: Run, session: Session) -> Joined:
         master_reason=generation.master_reason,
         worker_token=token,
         store_port=0 if generation.store is None else generation.store.port,
-        elastic=generation.elastic,
-        idle_ms=None if until is None else round((tables.t - until) * 1000),
-        previous=generation.previous if generation.elastic else None,
+    )
+    if not generation.elastic:
+        return reply
+    idle_ms = None if run.trained_until is None else round((tables.t - run.trained_until) * 1000)
+    return msgspec.structs.replace(
+        reply, elastic=True, idle_ms=idle_ms, previous=generation.previous
     )
 
 
@@ -315,7 +317,6 @@ def finish(tables: Tables, run: Run, member: Member) -> None:
         tables.answer(member.session, join.request_id, refusal.reply(), keep=True)
     member.finished = True
     generation.finished.add(member.session.id)
-    generation.stopping.pop(member.session.id, None)  # Its place will not be free.
     tables.save("end", run.id)
     tables.save_hints(member)
     roster.release_hint(run, member)
@@ -352,6 +353,8 @@ def depart(tables: Tables, run: Run, member: Member, ended: Ended) -> None:
         due_at = min(session.heard_at + session.lease_s / HEARTBEATS_PER_LEASE, tables.t)
         alive_at = due_at if session.dropped_at is None else session.dropped_at
         run.seated_until = max(run.seated_until or 0.0, alive_at)
+        if member.stopping_since is not None:  # Its workers may have saved until now.
+            run.trained_until = tables.t
     join, member.join = member.join, None
     if generation is not None:
         join = generation.unanswered.pop(session.id, join)

@@ -31,8 +31,8 @@ ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX = 0.1, 5.0
 end early, which the join should learn within seconds.
 """
 
-ASK_AGAIN_S_SAVING = 2.0
-"""Nobody knows when a save ends. Each refusal is logged, and a whole job may be asking."""
+ASK_AGAIN_S_STOPPING = 1.0
+"""Nobody knows when a save ends, and all nodes of the next job may be asking."""
 
 _OWN_ID = "Give each job its own --rdzv-id (or PET_RDZV_ID, if the launcher has no such flag)."
 
@@ -261,28 +261,39 @@ def check_exclusive(tables: Tables, run: Run, session: Session, launch: Launch |
         )
 
 
-def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Refused) -> Refused:
-    """Make a mismatch provisional if the job that it is about is stopping, or has probably died.
+def await_stop(tables: Tables, run: Run, session: Session, ask: Join) -> None:
+    """Keep a new node outside until a cancelled job is over. It then starts the next job.
 
-    The client then repeats its join, until that job's nodes are gone or one of them is back.
+    As a member it would get that job's keys and its vote to stop, and could start before its save.
+    """
+    belongs = session.member or ask.last or ask.stood_by or (ask.launch and ask.launch.spare)
+    if belongs or not run.is_stopping:
+        return
+    action = "That job is stopping. Try again when it has ended, or use another run id."
+    text = f"run {run.id!r}: an earlier job still has this run id"
+    refusal = Refused(ErrorCode.POLICY_MISMATCH, text, action)
+    if ask.timeout_ms is not None and ask.timeout_ms / 1000 <= ASK_AGAIN_S_STOPPING:
+        raise refusal
+    raise ask_again(tables, session, refusal, action, ASK_AGAIN_S_STOPPING)
+
+
+def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Refused) -> Refused:
+    """Make a mismatch provisional if the job that it is about has probably died.
+
+    The client then repeats its join, until that job's nodes have expired or one of them is back.
     """
     sessions = (member.session for member in run.members.values() if not member.successor)
-    stopping = {} if run.generation is None else run.generation.stopping
-    left_s, saves = 0.0, False
+    left_s = 0.0
     for one in sessions:
-        if one.may_be_dead(tables.t):
-            # A server that is cut off spares them until it has heard the new node for a while.
-            spared_s = silence.VISIT_S + one.lease_s
-            expires_s = leases.expires_at(tables, one) - tables.t
-            left_s = max(left_s, spared_s if one.cut_off else expires_s)
-        elif one.id in stopping:
-            left_s, saves = max(left_s, ASK_AGAIN_S_SAVING), True
-        else:
+        if not one.may_be_dead(tables.t):
             return mismatch
-    until = f"No node of that job answers, and they expire in {words.seconds(left_s)}."
-    if saves:
-        until = "That job is stopping, and ends when its workers have exited."
-    action = f"{until} Try again then, or use another run id."
+        # A server that is cut off stops sparing them once it has heard the new node for a while.
+        spared_s = silence.VISIT_S + one.lease_s
+        left_s = max(left_s, spared_s if one.cut_off else leases.expires_at(tables, one) - tables.t)
+    action = (
+        f"No node of that job answers, and they expire in {words.seconds(left_s)}. "
+        "Try again then, or use another run id."
+    )
     timeout_ms = ask.policy.join_timeout_ms if ask.timeout_ms is None else ask.timeout_ms
     pause_s = min(left_s + ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX)
     if timeout_ms / 1000 <= left_s + ASK_AGAIN_S_MIN:
@@ -317,8 +328,8 @@ def refusals(tables: Tables, run: Run) -> list[tuple[Member, Refused]] | None:
     )
     if (first := next(foreign, None)) is None:  # Thousands may wait for the next check.
         return []
-    working = (m for m in run.members.values() if m.seat is not None and not m.finished)
-    if generation.stopping or any(member.session.may_be_dead(tables.t) for member in working):
+    working = (m for m in run.members.values() if m.is_working)
+    if run.loses_a_node or any(member.session.may_be_dead(tables.t) for member in working):
         return None
     advice = f"{_OWN_ID} If this node is a spare of that job, add --rdzv-conf=spare=yes."
     refused = []

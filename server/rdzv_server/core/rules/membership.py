@@ -278,14 +278,17 @@ def _replay(tables: Tables, member: Member) -> None:
 
 
 def _check_open(tables: Tables, run: Run, session: Session, ask: msg.Join) -> None:
-    ago_s = tables.t - run.phase_at
-    left_s = tables.settings.run_keep_s - ago_s
-    if run.phase is Phase.CLOSED and left_s > 0:  # Using its keys does not extend this time.
+    # Using the keys of a closed run does not extend this time.
+    if run.phase is Phase.CLOSED and tables.t - run.phase_at < tables.settings.run_keep_s:
+        ago_s = tables.t - run.phase_at
+        left_s = tables.settings.run_keep_s - ago_s
         when = f"{words.seconds(ago_s)} ago"
         if run.phase_at == tables.started_at and tables.marks is not None:  # It was restored.
             when = f"before the server's start {when}"
         text = f"{run.reason} {when}; it refuses joins for another {words.seconds(left_s)}"
         raise Refused(ErrorCode.RUN_CLOSED, text)
+    if run.stopping:
+        launches.await_stop(tables, run, session, ask)
     if ask.launch is not None and _is_of_closed_job(run, session, ask):
         raise Refused(
             ErrorCode.RUN_CLOSED,
@@ -375,7 +378,7 @@ def _begin_job(tables: Tables, run: Run, session: Session, ask: msg.Join) -> Non
     keys.claim(tables, run, session, ask)
     run.formed = run.renewals = run.announced = 0
     run.forming_at = run.renewed_at = tables.t
-    run.min_met_at = run.newcomer_at = run.trained_until = run.beyond_copy = None
+    run.min_met_at = run.newcomer_at = run.beyond_copy = None
     run.elastic_launches = ()
     run.seen.clear()
     run.departed.clear()

@@ -94,6 +94,7 @@ def leave(run: Run, member: Member) -> None:
     _count(run, member, -1)
     del run.members[member.node_id]
     run.successors.pop(member.node_id, None)
+    run.stopping.pop(member.node_id, None)
     run.spares.pop(member.node_id, None)
     run.suspects.pop(member.node_id, None)
     run.joins.pop(member.node_id, None)

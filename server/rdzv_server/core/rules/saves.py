@@ -18,9 +18,9 @@ def note(tables: Tables, session: Session, report: msg.Saving) -> msg.Done:
     if (run := tables.runs.get(session.run_id)) is None:
         return msg.Done()
     if report.leaves:
-        world = run.generation
-        if world is not None and session.id in world.rank_of and session.id not in world.finished:
-            world.stopping.setdefault(session.id, tables.t)
+        if (member := session.member) is not None and member.stopping_since is None:
+            member.stopping_since, run.stopping[member.node_id] = tables.t, member
+            tables.save("session", session.id)
             tables.touch(run)
     elif not report.for_ms:
         end(tables, run, session)

@@ -158,7 +158,7 @@ def _run_status(tables: Tables, run: Run) -> msg.RunStatus:
         waiting_for=missing_names(run)[: words.NAMES_SHOWN_MAX] if run.forming else [],
         reason="; ".join(filter(None, (reason_of(tables, run), mixture))),
         ended=run.last_ended,
-        changing=live is not None and (is_due or bool(live.stopping)),
+        changing=live is not None and (is_due or run.loses_a_node),
         elastic=run.elastic,
     )
 

@@ -76,6 +76,7 @@ class StoredMember(_Stored, frozen=True):
     was_undrained: bool = False
     on_trial: bool = False
     came_late: bool = False
+    stopping: bool = False
 
 
 class StoredRun(_Stored, frozen=True):

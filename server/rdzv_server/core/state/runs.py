@@ -201,8 +201,6 @@ class Generation(Struct):
     """Its workers survive a change of generation, so its end is a pause and not a restart."""
     starting: set[int] = msgspec.field(default_factory=set)
     """Session ids of participants whose workers are not up yet. It is not stored."""
-    stopping: dict[int, float] = msgspec.field(default_factory=dict)
-    """Since when each of these sessions has been stopping in order to leave. It is not stored."""
     ended: msg.Ended | None = None
     communicators: Communicators = msgspec.field(default_factory=Communicators)
     previous: msg.Fence | None = None
@@ -303,9 +301,11 @@ class Run:
     warm_up_in_doubt: bool = False
     """A join has other arguments, and no node with the state has returned to this server yet."""
     trained_until: float | None = None
-    """The end of the current job's last generation that trained, or of a save after that."""
+    """The end of the last generation that trained, or of a save after that, in any job."""
     saving: dict[int, float] = field(default_factory=dict)
     """The sessions whose stopping workers may write a checkpoint, and until when."""
+    stopping: dict[str, Member] = field(default_factory=dict)
+    """The members that have said that they are about to leave."""
     suspects: dict[str, Member] = field(default_factory=dict)
     """The awaited members that have no connection."""
     forming_at: float = 0.0
@@ -403,6 +403,17 @@ class Run:
     @property
     def counts(self) -> Tally:
         return Tally(*self.tally[: Kind.ASIDE])
+
+    @property
+    def loses_a_node(self) -> bool:
+        """True if a working participant is about to leave."""
+        return bool(self.stopping) and any(member.is_working for member in self.stopping.values())
+
+    @property
+    def is_stopping(self) -> bool:
+        """True if all of them are, as after a cancel."""
+        working = (member for member in self.members.values() if member.is_working)
+        return self.loses_a_node and all(member.node_id in self.stopping for member in working)
 
     @property
     def leaving(self) -> int:

@@ -303,6 +303,8 @@ class Member:
     """It has had no state since it came into an elastic job, so its failure is not the job's."""
     came_late: bool = False
     """It came into a running elastic job, and all workers have not restarted since."""
+    stopping_since: float | None = None
+    """It has said then that it leaves as soon as its workers have exited."""
     successor: bool = False
     """It belongs to the next job under this run id, and waits for the current one to end."""
     missed: msg.Fence | None = None
@@ -324,6 +326,11 @@ class Member:
 
     def __post_init__(self) -> None:
         self.node_id, self.name = self.session.node_id, self.session.name
+
+    @property
+    def is_working(self) -> bool:
+        """True if it had a rank in the last generation, and has not finished."""
+        return self.seat is not None and not self.finished
 
     @property
     def stored_hint(self) -> int | None:

@@ -8,6 +8,7 @@ from rdzv.session.inflight import ACKNOWLEDGE_EVERY
 from rdzv_proto import codec, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.errors import ErrorCode
+from tests.lab import expect
 from tests.unit.client.driver import ADD, FENCE, HELLO, JOIN, LEASE_S, Driver, joined
 
 
@@ -340,6 +341,21 @@ def test_a_join_that_is_put_off_tells_each_reason_once(online: Driver) -> None:
         online.advance(0.3)
     told = [one.message for one in online.events() if isinstance(one, msg.Notice)]
     assert [text.partition(";")[0] for text in told] == ["other size", "other script"]
+
+
+@pytest.mark.parametrize("crosses", [False, True], ids=["after the refusal", "before it"])
+def test_a_join_that_is_put_off_gives_way_to_a_newer_one(online: Driver, crosses: bool) -> None:
+    older = online.ask(replace(JOIN, workers="starting"))
+    if not crosses:
+        online.receive(older, PUT_OFF)
+    online.ask(replace(JOIN, workers="ready"))
+    if crosses:
+        online.receive(older, PUT_OFF)
+    online.sent()
+    (answer,) = online.answers().values()
+    assert expect(msg.Error, answer).code is ErrorCode.SUPERSEDED
+    online.advance(0.3)
+    assert _joins(online) == []
 
 
 def test_a_join_that_was_abandoned_while_it_was_put_off_stays_away(online: Driver) -> None:

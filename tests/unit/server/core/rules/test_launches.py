@@ -105,14 +105,41 @@ def test_another_launch_cannot_take_the_place_of_a_node_that_saves_after_a_fault
 
 
 def test_a_resubmission_with_other_arguments_waits_while_the_cancelled_job_saves(lab: Lab) -> None:
-    first = join(lab, "a", PLAIN)
+    first, launch = join(lab, "a", PLAIN), replace(PLAIN, arguments=b"2")
     first.ask(Saving(for_ms=60_000, leaves=True))
-    second = join(lab, "b", replace(PLAIN, arguments=b"2"))
+    second = join(lab, "b", launch)
     beat_all(lab, [first, second], 20)
-    assert second.answer is None
+    assert some(second.join(launch=launch).error).retry_after_ms
     first.ask(Saving(for_ms=0))
     first.leave("drained")
-    assert second.joined is not None
+    assert second.join(launch=launch).joined is not None
+    assert [entry.event for entry in entries(lab)] == ["start", "end", "start"]
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("regroups", [False, True])
+def test_a_resubmission_stays_outside_the_job_that_is_stopping(
+    lab: Lab, restart: bool, regroups: bool
+) -> None:
+    first, second = (join(lab, name, PLAIN, 2, 4) for name in "ab")
+    for node in (first, second):
+        node.ask(Saving(for_ms=0, leaves=True))
+    if restart:
+        lab.restart()
+        first.resume()
+        second.resume()
+    if regroups:
+        for node in (first, second):
+            node.join(launch=PLAIN)
+    assert some(join(lab, "c", PLAIN, 2, 4).error).retry_after_ms
+    assert lab.status().members == 2
+    assert join(lab, "spare", SPARE, 2, 4).answer is None
+
+
+def test_a_join_does_not_wait_for_a_stopping_job_beyond_its_timeout(lab: Lab) -> None:
+    join(lab, "a", PLAIN).ask(Saving(for_ms=0, leaves=True))
+    error = some(lab.node("b", rules=policy(1)).join(timeout_ms=500).error)
+    assert (error.retry_after_ms, "is stopping" in error.action) == (0, True)
 
 
 def test_a_resubmission_of_another_size_asks_again_until_the_cancelled_job_has_saved(

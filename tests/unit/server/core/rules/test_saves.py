@@ -62,7 +62,9 @@ def test_a_job_that_saves_after_a_cancel_shows_as_stopping_since_then(lab: Lab) 
     assert (shown.state, shown.since, shown.group) == ("stopping", "for 20 s", "running")
     nodes[0].leave("drained")
     assert blamed(lab) == ("Stopping", ["b"])
-    assert (judge(lab.status()).state, judge(lab.status()).since) == ("stopping", "for 20 s")
+    assert (judge(lab.status()).state, judge(lab.status()).since) == ("stopping", "for 10 s")
+    nodes[1].lose()
+    assert blamed(lab) == ("Stopping", ["b"]), "a scheduler kills a save that takes too long"
 
 
 def test_a_job_is_not_stopping_because_one_of_its_nodes_is(lab: Lab) -> None:
@@ -83,15 +85,25 @@ def test_a_signal_for_a_node_that_finishes_changes_nothing(lab: Lab, finishes_fi
     assert not lab.status().changing
 
 
-def test_a_newcomer_does_not_enter_a_job_that_is_stopping(lab: Lab) -> None:
-    rules = policy(1, 2, last_call_s=0)
-    (old,) = training(lab, rules, "a")
+def test_no_newcomer_enters_a_world_that_a_node_is_about_to_leave(lab: Lab) -> None:
+    rules = policy(2, 3, last_call_s=0)
+    survivor, old = training(lab, rules, "a", "b")
     old.ask(msg.Saving(for_ms=0, leaves=True))
-    join(new := lab.node("b", rules=rules))
-    beat_all(lab, [old, new], 25)
+    join(new := lab.node("c", rules=rules))
+    beat_all(lab, [survivor, old, new], 25)
     assert not lab.core.tables.runs[RUN].announced
     old.leave("drained")
-    assert new.assignment.world_size == 1
+    join(survivor)
+    assert new.assignment.world_size == 2
+
+
+def test_the_next_job_learns_that_its_workers_may_have_started_before_the_save(lab: Lab) -> None:
+    (old,) = training(lab, policy(1), "a")
+    old.ask(msg.Saving(for_ms=0, leaves=True))
+    old.leave("drained")
+    lab.advance(1)
+    (new,) = training(lab, policy(1), "b")
+    assert new.assignment.idle_ms == pytest.approx(1000, abs=100)
 
 
 def test_a_further_signal_does_not_end_the_wait_for_a_save(lab: Lab) -> None:
