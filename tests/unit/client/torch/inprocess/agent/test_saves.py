@@ -46,3 +46,16 @@ def test_a_node_saves_after_its_handler_has_exited_with_0(cluster: Cluster) -> N
     host.gets(Do.FINISH)
     other.node.leave("failed", "")
     is_replaced_only_after_its_save(cluster, host, leaves=True)
+
+
+def test_a_signalled_node_does_not_ask_for_another_world_after_its_save(cluster: Cluster) -> None:
+    host, other = pair(cluster)
+    other.sock.close()
+    host.shuts()
+    host.enters()
+    host.supervisor.note_signal()
+    host.gets(Do.STOP)
+    host.say(Did.FAIL, "KeyboardInterrupt")
+    host.gets(Do.RELEASE)
+    host.supervisor.close()
+    assert host.supervisor._join.stage is None
