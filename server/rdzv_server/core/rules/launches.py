@@ -5,6 +5,7 @@ different arguments. A node without a place is compared with the launches of the
 """
 
 import itertools
+import math
 from collections.abc import Iterable
 from functools import lru_cache
 
@@ -266,15 +267,18 @@ def await_stop(tables: Tables, run: Run, session: Session, ask: Join) -> None:
 
     As a member it would get that job's keys and its vote to stop, and could start before its save.
     """
-    belongs = session.member or ask.last or ask.stood_by or (ask.launch and ask.launch.spare)
-    if belongs or not run.is_stopping:
+    if session.member or ask.last or ask.stood_by or not run.loses_a_node:
+        return
+    # A scheduler often cancels a job because one of its nodes has died.
+    others = (m for m in run.members.values() if m.is_working and m.stopping_since is None)
+    if not all(member.session.may_be_dead(tables.t) for member in others):
         return
     action = "That job is stopping. Try again when it has ended, or use another run id."
     text = f"run {run.id!r}: an earlier job still has this run id"
-    refusal = Refused(ErrorCode.POLICY_MISMATCH, text, action)
-    if ask.timeout_ms is not None and ask.timeout_ms / 1000 <= ASK_AGAIN_S_STOPPING:
-        raise refusal
-    raise ask_again(tables, session, refusal, action, ASK_AGAIN_S_STOPPING)
+    if ask.timeout_ms == 0:  # The client has charged each pause to it.
+        raise Refused(ErrorCode.JOIN_TIMEOUT, text, action)
+    pause_s = min(ASK_AGAIN_S_STOPPING, (ask.timeout_ms or math.inf) / 1000)
+    raise ask_again(tables, session, Refused(ErrorCode.POLICY_MISMATCH, text), action, pause_s)
 
 
 def put_off(tables: Tables, run: Run, session: Session, ask: Join, mismatch: Refused) -> Refused:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Launch, Notice, Saving
 from rdzv_server.core.events import StorageTrouble
-from tests.lab import Lab, Node, beat_all, policy, refused, some
+from tests.lab import RUN, Lab, Node, beat_all, policy, refused, some
 from tests.unit.server.core.rules.test_history import entries
 
 PLAIN = Launch(user="ann", script="/a/train.py", arguments=b"1")
@@ -132,14 +132,23 @@ def test_a_resubmission_stays_outside_the_job_that_is_stopping(
         for node in (first, second):
             node.join(launch=PLAIN)
     assert some(join(lab, "c", PLAIN, 2, 4).error).retry_after_ms
+    assert some(join(lab, "spare", SPARE, 2, 4).error).retry_after_ms, "it would take the job"
     assert lab.status().members == 2
-    assert join(lab, "spare", SPARE, 2, 4).answer is None
+
+
+def test_a_silent_node_does_not_let_a_resubmission_into_the_cancelled_job(lab: Lab) -> None:
+    first, _ = (join(lab, name, PLAIN, 2, 2) for name in "ab")
+    first.ask(Saving(for_ms=0, leaves=True))
+    beat_all(lab, [first], 0.6 * lab.core.tables.nodes[RUN, "b"].lease_s)
+    assert some(join(lab, "c", PLAIN, 2, 2).error).retry_after_ms
 
 
 def test_a_join_does_not_wait_for_a_stopping_job_beyond_its_timeout(lab: Lab) -> None:
     join(lab, "a", PLAIN).ask(Saving(for_ms=0, leaves=True))
-    error = some(lab.node("b", rules=policy(1)).join(timeout_ms=500).error)
-    assert (error.retry_after_ms, "is stopping" in error.action) == (0, True)
+    node = lab.node("b", rules=policy(1))
+    assert some(node.join(timeout_ms=500).error).retry_after_ms == 500
+    error = some(node.join(timeout_ms=0).error)
+    assert (error.code, error.retry_after_ms) == (ErrorCode.JOIN_TIMEOUT, 0)
 
 
 def test_a_resubmission_of_another_size_asks_again_until_the_cancelled_job_has_saved(
