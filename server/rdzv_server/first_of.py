@@ -15,4 +15,6 @@ async def first_of(*awaitables: Awaitable[object]) -> None:
     finally:
         for task in tasks:
             task.cancel()
+            # It may fail instead of ending, and a caller that is cancelled too never asks why.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
         await asyncio.wait(tasks)

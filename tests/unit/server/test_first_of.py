@@ -1,6 +1,8 @@
 """Waiting for the first of several awaitables."""
 
 import asyncio
+import contextlib
+import gc
 
 import pytest
 
@@ -37,6 +39,23 @@ async def test_a_cancelled_wait_leaves_nothing_running() -> None:
         await asyncio.wait_for(waiting, PATIENCE_S)
     assert one.cancelled()
     assert other.cancelled()
+
+
+async def test_a_task_that_fails_while_all_are_cancelled_is_no_internal_error() -> None:
+    async def fails_at_its_cancel() -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        raise ValueError("too late")
+
+    reported: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
+    waiting = asyncio.create_task(first_of(fails_at_its_cancel()))
+    await asyncio.wait({waiting}, timeout=0)
+    waiting.cancel()
+    await asyncio.wait({waiting}, timeout=PATIENCE_S)
+    del waiting
+    gc.collect()
+    assert reported == []
 
 
 async def test_an_exception_stays_with_its_task() -> None:
