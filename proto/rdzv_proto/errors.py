@@ -396,7 +396,8 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.SERVER_BUSY,
             True,
             Retry.LATER,
-            "The server has as many connections as its limit of open files allows.",
+            "The server has as many connections as its limit of open files allows, or the last "
+            "process with this node id is still stopping.",
             "Raise the limit of open files of rdzv-server (`ulimit -n`, LimitNOFILE); the client "
             "library retries automatically.",
             _CONNECTION,

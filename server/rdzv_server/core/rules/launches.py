@@ -160,6 +160,23 @@ def warn_of_mixture(tables: Tables, run: Run, generation: Generation) -> None:
         tables.broadcast(sessions, Notice(message=text))
 
 
+def await_exit(tables: Tables, holder: Session) -> None:
+    """Keep a node id with a process that is about to leave. Its save could undo newer work."""
+    run, member = tables.runs.get(holder.run_id), holder.member
+    if run is None or holder.may_be_dead(tables.t):
+        return
+    saves = tables.t < run.saving.get(holder.id, 0.0)
+    if saves if member is None else member.stopping_since is not None:
+        raise Refused(
+            ErrorCode.SERVER_BUSY,
+            f"run {run.id!r}: the last process with node id {holder.node_id!r} is stopping, and "
+            "its workers may still be saving",
+            "This one takes its place when they have exited. If that takes longer than "
+            "connect_timeout, raise that.",
+            round(ASK_AGAIN_S_STOPPING * 1000),
+        )
+
+
 def check_takeover(tables: Tables, holder: Session, script: str) -> None:
     """Keep a different script that inherited a node id from fencing the healthy node."""
     run, member = tables.runs.get(holder.run_id), holder.member

@@ -77,6 +77,7 @@ def hello_node(tables: Tables, connection: ConnectionState, hello: HelloNode) ->
         descriptors.check_room(tables, hello.run)
     elif session.incarnation != hello.incarnation:
         rights.check_replaceable(session)
+        launches.await_exit(tables, session)
         launches.check_takeover(tables, session, hello.script)
         supersede(tables, session)
         session = None

@@ -73,6 +73,8 @@ class Tenant:
     def restart(self, node: Node) -> None:
         """The same node comes back as a new process."""
         new = self.lab.node(node.name, rules=self.rules, incarnation=next(self.numbers))
+        if new.refused:  # A client hangs up then. A cycle may be over before the hello timeout.
+            new.lose()
         self.nodes[self.nodes.index(node)] = new
 
     def operate(self, request: msg.AnyRequest) -> None:

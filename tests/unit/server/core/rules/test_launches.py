@@ -143,6 +143,24 @@ def test_a_silent_node_does_not_let_a_resubmission_into_the_cancelled_job(lab: L
     assert some(join(lab, "c", PLAIN, 2, 2).error).retry_after_ms
 
 
+@pytest.mark.parametrize("stepped_aside", [False, True])
+@pytest.mark.parametrize("end", ["closes", "falls silent"])
+def test_a_fixed_node_id_stays_with_its_process_while_that_saves(
+    lab: Lab, stepped_aside: bool, end: str
+) -> None:
+    old = join(lab, "a", PLAIN)
+    old.ask(Saving(for_ms=60_000 * stepped_aside, leaves=True))
+    if stepped_aside:
+        old.leave("drained")
+    new = lab.node("a", incarnation=2, hello=False)
+    assert some(new.hello().refused).code is ErrorCode.SERVER_BUSY
+    if end == "closes":
+        old.lose()
+    else:
+        lab.advance(0.6 * old.lease_s)
+    assert new.hello().refused is None
+
+
 def test_a_join_does_not_wait_for_a_stopping_job_beyond_its_timeout(lab: Lab) -> None:
     join(lab, "a", PLAIN).ask(Saving(for_ms=0, leaves=True))
     node = lab.node("b", rules=policy(1))
