@@ -259,7 +259,8 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.SUPERSEDED,
             True,
             Retry.NO,
-            "A newer connection or a newer request of the same process took this one's place.",
+            "A newer connection or a newer request of the same process took this one's place. Or, "
+            "for a hello, the last process with this node id is still stopping.",
             "No action is needed; the newer one continues.",
             _CONNECTION,
         ),
@@ -396,8 +397,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.SERVER_BUSY,
             True,
             Retry.LATER,
-            "The server has as many connections as its limit of open files allows, or the last "
-            "process with this node id is still stopping.",
+            "The server has as many connections as its limit of open files allows.",
             "Raise the limit of open files of rdzv-server (`ulimit -n`, LimitNOFILE); the client "
             "library retries automatically.",
             _CONNECTION,

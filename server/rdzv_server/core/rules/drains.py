@@ -133,8 +133,9 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
     live, policy = run.live, run.policy
     if policy is None or not (live or run.forming) or not members:
         return "it takes effect when the node joins under exactly this name"
-    if live is not None and live.finished:
-        return "the job is already finishing, and is not interrupted"
+    if run.is_stopping or (live is not None and live.finished):
+        doing = "stopping" if run.is_stopping else "finishing"
+        return f"the job is already {doing}, and is not interrupted"
     counted = _counted(run)
     staying = counted - set(members)
     seated = any(m.seat is not None for m in members)
@@ -234,7 +235,8 @@ def _usable(policy: msg.Policy, members: set[Member]) -> set[Member]:
 
 def _counted(run: Run) -> set[Member]:
     """Return the members that a run can rely on. A standby without a connection is not one."""
-    return {m for m in run.members.values() if m.ready or m.kind is Kind.AWAITED_PRIOR}
+    usable = {m for m in run.members.values() if m.ready or m.kind is Kind.AWAITED_PRIOR}
+    return usable - set(run.stopping.values())
 
 
 def _covered(run: Run, nodes: Iterable[str]) -> list[Member]:

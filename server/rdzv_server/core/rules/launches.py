@@ -35,6 +35,9 @@ end early, which the join should learn within seconds.
 ASK_AGAIN_S_STOPPING = 1.0
 """Nobody knows when a save ends, and all nodes of the next job may be asking."""
 
+SAVER_SILENT_S_MAX = 60.0
+"""With a long lease, a dead machine would keep its node id until the replacement has given up."""
+
 _OWN_ID = "Give each job its own --rdzv-id (or PET_RDZV_ID, if the launcher has no such flag)."
 
 
@@ -161,20 +164,34 @@ def warn_of_mixture(tables: Tables, run: Run, generation: Generation) -> None:
 
 
 def await_exit(tables: Tables, holder: Session) -> None:
-    """Keep a node id with a process that is about to leave. Its save could undo newer work."""
+    """Keep a node id with a cancelled job that still saves. Its save could undo newer work.
+
+    A job that goes on needs the replacement at once, and could even finish while that waits.
+    """
     run, member = tables.runs.get(holder.run_id), holder.member
-    if run is None or holder.may_be_dead(tables.t):
+    has_hung_up = holder.suspect and holder.seen_since_start
+    is_silent = tables.t - holder.heard_at >= min(holder.lease_s / 2, SAVER_SILENT_S_MAX)
+    if run is None or has_hung_up or is_silent:
         return
-    saves = tables.t < run.saving.get(holder.id, 0.0)
-    if saves if member is None else member.stopping_since is not None:
+    if member is None:
+        saves = run.live is None and tables.t < run.saving.get(holder.id, 0.0)
+    else:
+        saves = member.stopping_since is not None and _is_cancelled(tables, run)
+    if saves:
         raise Refused(
-            ErrorCode.SERVER_BUSY,
+            ErrorCode.SUPERSEDED,
             f"run {run.id!r}: the last process with node id {holder.node_id!r} is stopping, and "
             "its workers may still be saving",
             "This one takes its place when they have exited. If that takes longer than "
             "connect_timeout, raise that.",
             round(ASK_AGAIN_S_STOPPING * 1000),
         )
+
+
+def _is_cancelled(tables: Tables, run: Run) -> bool:
+    """A scheduler often cancels a job because one of its nodes has died. That one never says so."""
+    others = (m for m in run.members.values() if m.is_working and m.stopping_since is None)
+    return run.loses_a_node and all(member.session.may_be_dead(tables.t) for member in others)
 
 
 def check_takeover(tables: Tables, holder: Session, script: str) -> None:
@@ -284,11 +301,7 @@ def await_stop(tables: Tables, run: Run, session: Session, ask: Join) -> None:
 
     As a member it would get that job's keys and its vote to stop, and could start before its save.
     """
-    if session.member or ask.last or ask.stood_by or not run.loses_a_node:
-        return
-    # A scheduler often cancels a job because one of its nodes has died.
-    others = (m for m in run.members.values() if m.is_working and m.stopping_since is None)
-    if not all(member.session.may_be_dead(tables.t) for member in others):
+    if session.member or ask.last or ask.stood_by or not _is_cancelled(tables, run):
         return
     action = "That job is stopping. Try again when it has ended, or use another run id."
     text = f"run {run.id!r}: an earlier job still has this run id"

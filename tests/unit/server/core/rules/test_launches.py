@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Launch, Notice, Saving
 from rdzv_server.core.events import StorageTrouble
+from rdzv_server.core.rules.launches import SAVER_SILENT_S_MAX
 from tests.lab import RUN, Lab, Node, beat_all, policy, refused, some
 from tests.unit.server.core.rules.test_history import entries
 
@@ -153,12 +154,25 @@ def test_a_fixed_node_id_stays_with_its_process_while_that_saves(
     if stepped_aside:
         old.leave("drained")
     new = lab.node("a", incarnation=2, hello=False)
-    assert some(new.hello().refused).code is ErrorCode.SERVER_BUSY
+    assert some(new.hello().refused).code is ErrorCode.SUPERSEDED
     if end == "closes":
         old.lose()
     else:
         lab.advance(0.6 * old.lease_s)
     assert new.hello().refused is None
+
+
+def test_a_restart_of_the_server_does_not_free_the_id_of_a_node_that_saves(lab: Lab) -> None:
+    join(lab, "a", PLAIN).ask(Saving(for_ms=0, leaves=True))
+    lab.restart()
+    assert some(lab.node("a", incarnation=2).refused).code is ErrorCode.SUPERSEDED
+
+
+def test_a_long_lease_does_not_keep_the_id_of_a_stopping_node_that_has_died(lab: Lab) -> None:
+    (old,) = lab.world("a", lease_s=900)
+    old.ask(Saving(for_ms=0, leaves=True))
+    lab.advance(SAVER_SILENT_S_MAX + 1)
+    assert lab.node("a", incarnation=2).refused is None
 
 
 def test_a_join_does_not_wait_for_a_stopping_job_beyond_its_timeout(lab: Lab) -> None:

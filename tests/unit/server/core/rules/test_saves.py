@@ -6,7 +6,7 @@ from rdzv.cli.verdict import judge
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.rules.quorum import SAVING
-from tests.lab import RUN, Lab, Node, beat_all, policy
+from tests.lab import RUN, Lab, Node, beat_all, expect, policy
 from tests.unit.server.core.rules.test_diagnosis import blamed
 from tests.unit.server.core.rules.test_elastic import join, training
 
@@ -104,6 +104,25 @@ def test_the_next_job_learns_that_its_workers_may_have_started_before_the_save(l
     lab.advance(1)
     (new,) = training(lab, policy(1), "b")
     assert new.assignment.idle_ms == pytest.approx(1000, abs=100)
+
+
+def test_a_drain_does_not_rely_on_a_node_that_is_about_to_leave(lab: Lab) -> None:
+    a, b = lab.world("a", "b", rules=policy(1, 2))
+    drain = msg.Drain(run=RUN, nodes=["b"], now=True)
+    a.ask(msg.Saving(for_ms=0, leaves=True))
+    assert "below its minimum" in expect(msg.Error, lab.send(lab.admin(), 2, drain)).message
+    b.ask(msg.Saving(for_ms=0, leaves=True))
+    assert "already stopping" in expect(msg.Acted, lab.send(lab.admin(), 2, drain)).effect
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_job_that_goes_on_gives_a_fixed_node_id_away_at_once(lab: Lab, has_left: bool) -> None:
+    survivor, old = training(lab, policy(1, 2), "a", "b")
+    old.ask(msg.Saving(for_ms=1000 * SAVE_S, leaves=True))
+    if has_left:
+        old.leave("drained")
+        join(survivor)
+    assert lab.node("b", incarnation=2).refused is None
 
 
 def test_a_further_signal_does_not_end_the_wait_for_a_save(lab: Lab) -> None:
