@@ -3,12 +3,13 @@
 import sys
 from collections.abc import Collection, Iterator, Sized
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 
 import click
 from msgspec.structs import replace
 
 from rdzv import options
-from rdzv.cli.admin import Admin
+from rdzv.cli.admin import Admin, each_run
 from rdzv.cli.common import Target, say
 from rdzv.cli.verdict import fold
 from rdzv.errors import DrainRefused, LimitExceeded, UnknownRun
@@ -190,6 +191,15 @@ def _act(target: Target, ask: msg.Drain | msg.Undrain) -> str:
         return admin.act(ask)
 
 
+def _nodes_of(admin: Admin, run: str) -> tuple[list[msg.MemberStatus], list[str]]:
+    """Return a run's members, and the names that are drained there."""
+    try:
+        members, inside = admin.members(run), admin.generation(run)
+    except UnknownRun:  # The server has just forgotten it.
+        return [], []
+    return members, [] if inside is None else [entry.node for entry in inside.drains]
+
+
 def _find(target: Target, nodes: list[str]) -> tuple[dict[str, list[str]], list[str]]:
     """Return the nodes by run. A run has a node if that is a member or is drained there.
 
@@ -201,16 +211,13 @@ def _find(target: Target, nodes: list[str]) -> tuple[dict[str, list[str]], list[
     exact: set[tuple[str, str]] = set()
 
     def search(admin: Admin) -> None:
-        for row in admin.runs():
-            with suppress(UnknownRun):  # The server has just forgotten it.
-                members = admin.members(row.run)
-                hosts.update(member.name for member in members)
-                ids, names = {m.node_id for m in members}, [m.name for m in members]
-                if (inside := admin.generation(row.run)) is not None:
-                    names += [entry.node for entry in inside.drains]
-                names.sort()
-                exact.update((row.run, node) for node in {*ids, *names}.intersection(nodes))
-                found[row.run] = [node for node in nodes if node in ids or same_host(node, names)]
+        runs = [row.run for row in admin.runs()]
+        answers = each_run(partial(_nodes_of, admin), runs)
+        for run, (members, drained) in zip(runs, answers, strict=True):
+            hosts.update(member.name for member in members)
+            ids, names = {m.node_id for m in members}, sorted([m.name for m in members] + drained)
+            exact.update((run, node) for node in {*ids, *names}.intersection(nodes))
+            found[run] = [node for node in nodes if node in ids or same_host(node, names)]
 
     for shard, error in enumerate(target.each_shard(search, Scope.ADMIN)):
         if error is not None:

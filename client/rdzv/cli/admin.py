@@ -2,8 +2,9 @@
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
+lazy from concurrent.futures import ThreadPoolExecutor
 
 from rdzv import arguments, endpoint, operations, options
 from rdzv.credentials import Credentials
@@ -14,6 +15,20 @@ from rdzv.errors import RdzvError, RequestTimeout, Unsupported, from_reply
 from rdzv_proto import bounds, limits
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import Grant, Scope
+
+RUNS_AT_ONCE = 8
+"""Each answer waits for the server's current commit, which a busy tenant makes long. Questions that
+are asked together wait only once. Many more could take longer to answer than their timeout.
+"""
+
+
+def each_run[R, T](ask: Callable[[R], T], runs: Sequence[R]) -> Iterator[T]:
+    """Ask about several runs side by side, and yield the answers in order."""
+    if len(runs) < 2:
+        yield from map(ask, runs)
+        return
+    with ThreadPoolExecutor(RUNS_AT_ONCE, "rdzv-ask") as pool:
+        yield from pool.map(ask, runs, buffersize=RUNS_AT_ONCE)
 
 
 class Admin:

@@ -3,12 +3,13 @@
 import contextlib
 import math
 import re
+from functools import partial
 
 import msgspec
 
 from rdzv import endpoint
 from rdzv.cli import history, show, verdict
-from rdzv.cli.admin import Admin
+from rdzv.cli.admin import Admin, each_run
 from rdzv.cli.common import Target
 from rdzv.cli.doctor.network import check_network
 from rdzv.cli.verdict import Fact, Verdict
@@ -101,31 +102,38 @@ def take(
                 f"{error.message}, but it refused {refused[0]}", "Read that node's log."
             ) from None
         raise
-    for one in runs if run or deep else ():
-        with contextlib.suppress(UnknownRun):  # Only its history is left.
-            one.members = sorted(admin.members(one.status.run), key=_rank_and_name)
-            one.inside = admin.generation(one.status.run)
-            _add_network(one, one.inside or msg.GenerationStatus())
-            one.verdict.facts += _facts(one)
+    if run or deep:
+        list(each_run(partial(_add_details, admin), runs))
     if not run:
         _flag_interfaces(admin, runs)
     return msgspec.structs.replace(taken, runs=runs)
 
 
+def _add_details(admin: Admin, run: RunSnapshot) -> None:
+    with contextlib.suppress(UnknownRun):  # Only its history is left.
+        run.members = sorted(admin.members(run.status.run), key=_rank_and_name)
+        run.inside = admin.generation(run.status.run)
+        _add_network(run, run.inside or msg.GenerationStatus())
+        run.verdict.facts += _facts(run)
+
+
 def _flag_interfaces(admin: Admin, runs: list[RunSnapshot]) -> None:
     """Move a run with a wrong interface into the list of those that need a look."""
-    pages = COMPARED_PAGES_MAX
-    for run in runs:
-        needed = math.ceil(run.status.members / limits.MEMBERS_PER_PAGE_MAX)
-        said = run.verdict
-        if run.status.members < 2 or said.group == "ended" or needed > pages:
-            continue
-        pages -= needed
+
+    def flag(run: RunSnapshot) -> None:
         with contextlib.suppress(UnknownRun):
-            members = run.members or admin.members(run.status.run)
+            members, said = run.members or admin.members(run.status.run), run.verdict
             found = check_network(members, msg.GenerationStatus())
             if text := next((one.text for one in found if one.result != "ok"), ""):
                 said.group, said.cause = "trouble", f"{said.cause}; {text}".removeprefix("; ")
+
+    pages, compared = COMPARED_PAGES_MAX, []
+    for run in runs:
+        needed = math.ceil(run.status.members / limits.MEMBERS_PER_PAGE_MAX)
+        if run.status.members >= 2 and run.verdict.group != "ended" and needed <= pages:
+            pages -= needed
+            compared.append(run)
+    list(each_run(flag, compared))
     runs.sort(key=_group)
 
 

@@ -1,12 +1,13 @@
 """The connection behind `rdzv status` and `rdzv close`."""
 
 import socket
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from rdzv.cli.admin import Admin
+from rdzv.cli.admin import RUNS_AT_ONCE, Admin, each_run
 from rdzv.errors import ConnectionLost, RequestTimeout, UnknownRun, Unsupported
 from rdzv.options import CLIENT
 from rdzv_proto import messages as msg
@@ -21,6 +22,17 @@ def admin(server: FakeServer) -> Iterator[Admin]:
     made = Admin(server.address, timeout_s=PATIENCE_S)
     yield made
     made.close()
+
+
+def test_runs_are_asked_about_side_by_side_and_answered_in_order() -> None:
+    together = threading.Barrier(RUNS_AT_ONCE, timeout=PATIENCE_S)
+
+    def ask(number: int) -> int:
+        together.wait()
+        return number
+
+    runs = range(2 * RUNS_AT_ONCE)
+    assert list(each_run(ask, runs)) == list(runs)
 
 
 def test_the_admin_hello_names_no_run(server: FakeServer, admin: Admin) -> None:
