@@ -211,9 +211,9 @@ def _find(target: Target, nodes: list[str]) -> tuple[dict[str, list[str]], list[
     exact: set[tuple[str, str]] = set()
 
     def search(admin: Admin) -> None:
-        runs = [row.run for row in admin.runs()]
-        answers = each_run(partial(_nodes_of, admin), runs)
-        for run, (members, drained) in zip(runs, answers, strict=True):
+        sizes = {row.run: row.members for row in admin.runs()}
+        answers = each_run(partial(_nodes_of, admin), list(sizes), sizes.__getitem__)
+        for run, (members, drained) in zip(sizes, answers, strict=True):
             hosts.update(member.name for member in members)
             ids, names = {m.node_id for m in members}, sorted([m.name for m in members] + drained)
             exact.update((run, node) for node in {*ids, *names}.intersection(nodes))

@@ -3,6 +3,7 @@
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
 from typing import Any
 lazy from concurrent.futures import ThreadPoolExecutor
 
@@ -18,17 +19,28 @@ from rdzv_proto.auth import Grant, Scope
 
 RUNS_AT_ONCE = 8
 """Each answer waits for the server's current commit, which a busy tenant makes long. Questions that
-are asked together wait only once. Many more could take longer to answer than their timeout.
+are asked together wait only once.
 """
 
+SMALL_RUN_MAX = limits.MEMBERS_PER_PAGE_MAX // RUNS_AT_ONCE
+"""They also share one timeout. So on a slow link, all their members must fit into one page."""
 
-def each_run[R, T](ask: Callable[[R], T], runs: Sequence[R]) -> Iterator[T]:
-    """Ask about several runs side by side, and yield the answers in order."""
-    if len(runs) < 2:
-        yield from map(ask, runs)
-        return
-    with ThreadPoolExecutor(RUNS_AT_ONCE, "rdzv-ask") as pool:
-        yield from pool.map(ask, runs, buffersize=RUNS_AT_ONCE)
+
+def each_run[R, T](
+    ask: Callable[[R], T], runs: Sequence[R], members: Callable[[R], int]
+) -> Iterator[T]:
+    """Ask about small runs side by side, and yield all answers in order."""
+    for are_small, some in groupby(runs, lambda run: members(run) <= SMALL_RUN_MAX):
+        if not are_small or len(runs) == 1:
+            yield from map(ask, some)
+            continue
+        pool = ThreadPoolExecutor(RUNS_AT_ONCE, "rdzv-ask")
+        try:
+            yield from pool.map(ask, some, buffersize=RUNS_AT_ONCE)
+        except BaseException:  # The open questions end when the caller closes its connection.
+            pool.shutdown(wait=False, cancel_futures=True)
+            raise
+        pool.shutdown()
 
 
 class Admin:

@@ -103,7 +103,7 @@ def take(
             ) from None
         raise
     if run or deep:
-        list(each_run(partial(_add_details, admin), runs))
+        list(each_run(partial(_add_details, admin), runs, _size))
     if not run:
         _flag_interfaces(admin, runs)
     return msgspec.structs.replace(taken, runs=runs)
@@ -133,8 +133,12 @@ def _flag_interfaces(admin: Admin, runs: list[RunSnapshot]) -> None:
         if run.status.members >= 2 and run.verdict.group != "ended" and needed <= pages:
             pages -= needed
             compared.append(run)
-    list(each_run(flag, compared))
+    list(each_run(flag, compared, _size))
     runs.sort(key=_group)
+
+
+def _size(run: RunSnapshot) -> int:
+    return run.status.members
 
 
 def _group(run: RunSnapshot) -> int:

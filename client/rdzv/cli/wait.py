@@ -296,5 +296,5 @@ def _describe(run: str, status: RunStatus | None) -> str:
         return text + "; but a node may still come back" * _may_return(status)
     state = "is about to change" if status.phase == "live" else "is waiting"
     missing = f"; missing: {', '.join(status.waiting_for)}" if status.waiting_for else ""
-    reason = status.reason or ("a node is leaving" if status.changing else "no node has joined")
+    reason = status.reason or "no node has joined"
     return f"run {run} {state}: {reason}{missing}"

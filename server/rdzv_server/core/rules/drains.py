@@ -133,8 +133,9 @@ def _drain_effect(tables: Tables, run: Run, ask: msg.Drain, members: list[Member
     live, policy = run.live, run.policy
     if policy is None or not (live or run.forming) or not members:
         return "it takes effect when the node joins under exactly this name"
-    if run.is_stopping or (live is not None and live.finished):
-        doing = "stopping" if run.is_stopping else "finishing"
+    stops = run.is_stopping and all(m.stopping_since is not None for m in members)
+    if stops or (live is not None and live.finished):
+        doing = "stopping" if stops else "finishing"
         return f"the job is already {doing}, and is not interrupted"
     counted = _counted(run)
     staying = counted - set(members)

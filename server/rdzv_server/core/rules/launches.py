@@ -174,7 +174,8 @@ def await_exit(tables: Tables, holder: Session) -> None:
     if run is None or has_hung_up or is_silent:
         return
     if member is None:
-        saves = run.live is None and tables.t < run.saving.get(holder.id, 0.0)
+        goes_on = (m.has_state and m.stopping_since is None for m in run.members.values())
+        saves = tables.t < run.saving.get(holder.id, 0.0) and not any(goes_on)
     else:
         saves = member.stopping_since is not None and _is_cancelled(tables, run)
     if saves:

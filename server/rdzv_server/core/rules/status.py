@@ -145,6 +145,10 @@ def _run_status(tables: Tables, run: Run) -> msg.RunStatus:
     participants = 0 if live is None else len(live.participants)
     is_due = run.drains_announced > 0 or run.newcomer_at is not None
     mixture = "" if live is None else launches.mixture(live)
+    reason = reason_of(tables, run)
+    if live is not None and run.loses_a_node:
+        leaver = next(member for member in run.stopping.values() if member.is_working)
+        reason = f"{words.node(leaver)} is stopping"
     return msg.RunStatus(
         run=run.id,
         phase=run.shown_phase,
@@ -156,7 +160,7 @@ def _run_status(tables: Tables, run: Run) -> msg.RunStatus:
         standbys=len(run.joins) if live is not None else 0,
         finished=sum(m.finished for m in run.members.values()),
         waiting_for=missing_names(run)[: words.NAMES_SHOWN_MAX] if run.forming else [],
-        reason="; ".join(filter(None, (reason_of(tables, run), mixture))),
+        reason="; ".join(filter(None, (reason, mixture))),
         ended=run.last_ended,
         changing=live is not None and (is_due or run.loses_a_node),
         elastic=run.elastic,

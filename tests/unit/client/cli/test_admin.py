@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.cli.admin import RUNS_AT_ONCE, Admin, each_run
+from rdzv.cli.admin import RUNS_AT_ONCE, SMALL_RUN_MAX, Admin, each_run
 from rdzv.errors import ConnectionLost, RequestTimeout, UnknownRun, Unsupported
 from rdzv.options import CLIENT
 from rdzv_proto import messages as msg
@@ -32,7 +32,31 @@ def test_runs_are_asked_about_side_by_side_and_answered_in_order() -> None:
         return number
 
     runs = range(2 * RUNS_AT_ONCE)
-    assert list(each_run(ask, runs)) == list(runs)
+    assert list(each_run(ask, runs, lambda _: SMALL_RUN_MAX)) == list(runs)
+
+
+def test_large_runs_are_asked_about_in_turn() -> None:
+    askers = each_run(lambda _: threading.current_thread(), "ab", lambda _: SMALL_RUN_MAX + 1)
+    assert set(askers) == {threading.current_thread()}
+
+
+def test_an_interrupt_does_not_wait_for_the_open_questions() -> None:
+    closed, askers = threading.Event(), list[threading.Thread]()
+    both = threading.Barrier(2, timeout=PATIENCE_S)
+
+    def ask(number: int) -> None:
+        askers.append(threading.current_thread())
+        both.wait()
+        if not number:
+            raise KeyboardInterrupt
+        closed.wait(PATIENCE_S)
+
+    with pytest.raises(KeyboardInterrupt):
+        list(each_run(ask, range(2), lambda _: 1))
+    assert any(one.is_alive() for one in askers)
+    closed.set()
+    for one in askers:
+        one.join(PATIENCE_S)
 
 
 def test_the_admin_hello_names_no_run(server: FakeServer, admin: Admin) -> None:

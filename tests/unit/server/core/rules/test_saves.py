@@ -71,6 +71,7 @@ def test_a_job_is_not_stopping_because_one_of_its_nodes_is(lab: Lab) -> None:
     _, b = lab.world("a", "b")
     b.ask(msg.Saving(for_ms=0, leaves=True))
     assert (blamed(lab)[0], lab.status().changing) == ("Running", True)
+    assert lab.status().reason == "b is stopping"
 
 
 @pytest.mark.parametrize("finishes_first", [False, True])
@@ -115,14 +116,28 @@ def test_a_drain_does_not_rely_on_a_node_that_is_about_to_leave(lab: Lab) -> Non
     assert "already stopping" in expect(msg.Acted, lab.send(lab.admin(), 2, drain)).effect
 
 
+def test_a_drain_does_not_take_the_spare_that_a_stopping_job_will_need(lab: Lab) -> None:
+    (a,) = lab.world("a")
+    lab.node("spare", rules=a.rules).join()
+    a.ask(msg.Saving(for_ms=0, leaves=True))
+    drain = msg.Drain(run=RUN, nodes=["spare"])
+    assert "below its minimum" in expect(msg.Error, lab.send(lab.admin(), 2, drain)).message
+
+
+@pytest.mark.parametrize("min_nodes", [1, 2])
 @pytest.mark.parametrize("has_left", [False, True])
-def test_a_job_that_goes_on_gives_a_fixed_node_id_away_at_once(lab: Lab, has_left: bool) -> None:
-    survivor, old = training(lab, policy(1, 2), "a", "b")
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_a_job_that_goes_on_gives_a_fixed_node_id_away_at_once(
+    lab: Lab, min_nodes: int, has_left: bool, goes_on: bool
+) -> None:
+    other, old = training(lab, policy(min_nodes, 2), "a", "b")
     old.ask(msg.Saving(for_ms=1000 * SAVE_S, leaves=True))
     if has_left:
         old.leave("drained")
-        join(survivor)
-    assert lab.node("b", incarnation=2).refused is None
+        join(other)
+    if not goes_on:
+        other.ask(msg.Saving(for_ms=0, leaves=True))
+    assert (lab.node("b", incarnation=2).refused is None) is goes_on
 
 
 def test_a_further_signal_does_not_end_the_wait_for_a_save(lab: Lab) -> None:
