@@ -305,7 +305,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ready: Count = 0
     """The nodes that have joined and wait for a rank."""
     late: list[OptionalName] = []
-    """The members that hold the run up. The code says how."""
+    """The members that hold the run up. The code says how. After an end, those that still save."""
     late_count: Count = 0
     missing: list[OptionalName] = []
     """The nodes that should be members and are not."""

@@ -241,7 +241,7 @@ def verdict(goal: str, before: Sighting | None, now: Sighting) -> int | None:
     if _may_return(new):
         return None
     if goal == "ended":
-        return 0 if new.phase in ENDS else None
+        return 0 if new.phase in ENDS and not diagnosis(new).late else None
     if new.phase == "ended":
         if before is None or _is_still_queued(before, now, new):
             return None
@@ -293,6 +293,8 @@ def _describe(run: str, status: RunStatus | None) -> str:
     if status.phase in ENDS:
         end = judge(status)
         text = f"run {run} has {'failed' if end.state == 'failed' else 'ended'}: {end.cause}"
+        if savers := diagnosis(status).late:
+            return f"{text}; but the workers of {savers[0]} may still be saving"
         return text + "; but a node may still come back" * _may_return(status)
     state = "is about to change" if status.phase == "live" else "is waiting"
     missing = f"; missing: {', '.join(status.waiting_for)}" if status.waiting_for else ""

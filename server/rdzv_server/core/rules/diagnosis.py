@@ -53,6 +53,8 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         refused=refused[: None if whole else REFUSED_LISTED_MAX],
     )
     if run is None or not (run.forming or run.live):
+        savers = _savers(tables, run)
+        found = replace(found, late=savers[:NAMES_LISTED_MAX], late_count=len(savers))
         if change is not None:
             close = _close(tables, run) or change
             return replace(found, code=change.code, age_ms=max(0, tables.wall_ms - close.at_ms))
@@ -89,6 +91,13 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         missing_from=source if absent else "",
         similar=[missing.hint(other) for other in similar if grant.covers(other.id)],
     )
+
+
+def _savers(tables: Tables, run: Run | None) -> list[str]:
+    """An elastic node may leave before its workers have saved, and that can end the job."""
+    saving = () if run is None else run.saving.items()
+    sessions = (tables.sessions[one] for one, until in saving if tables.t < until)
+    return [label(session) for session in sessions if not session.suspect]
 
 
 def _close(tables: Tables, run: Run | None) -> HistoryEntry | None:

@@ -45,8 +45,11 @@ REFUSED = Sighting(1, replace(some(DROPPED[1].status), diagnosis=msg.Diagnosis(c
 RESTORED = Sighting(1, replace(some(seen("ended").status), diagnosis=YESTERDAY), instance="new")
 STOPPING = msg.Diagnosis(code="Stopping")
 SAVING = Sighting(1, replace(some(seen("live", changing=True).status), diagnosis=STOPPING))
+SAVER = msg.Diagnosis(code="NodeLeft", late=["a"])
+LEFT_SAVING = Sighting(1, replace(some(seen("ended").status), diagnosis=SAVER))
 
 COURSES = {
+    "saves after its last node has left": ("ended", [seen("live"), LEFT_SAVING, seen("ended")], 0),
     "is queued, and the saving job is forgotten": ("live", [SAVING, ABSENT, seen("live", 2)], 0),
     "is queued behind a save": ("live", [SAVING, seen("ended", 1, "drained"), seen("live", 2)], 0),
     "returns with a mended token": ("ended", [seen("live"), REFUSED, seen("ended", 2)], 0),

@@ -140,6 +140,20 @@ def test_a_job_that_goes_on_gives_a_fixed_node_id_away_at_once(
     assert (lab.node("b", incarnation=2).refused is None) is goes_on
 
 
+@pytest.mark.parametrize("end", ["exits", "is killed", "hangs"])
+def test_an_ended_job_names_the_node_that_still_saves(lab: Lab, end: str) -> None:
+    (old,) = training(lab, policy(1), "a")
+    steps_aside(old)
+    assert (lab.status().phase, blamed(lab)[1]) == ("ended", ["a"])
+    if end == "exits":
+        old.ask(msg.Saving(for_ms=0))
+    elif end == "is killed":
+        old.lose()
+    else:
+        beat_all(lab, [old], SAVE_S + 1)
+    assert blamed(lab)[1] == []
+
+
 def test_a_further_signal_does_not_end_the_wait_for_a_save(lab: Lab) -> None:
     (old,) = training(lab, policy(1), "a")
     steps_aside(old)
