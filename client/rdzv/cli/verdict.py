@@ -243,7 +243,9 @@ def _facts(run: msg.RunStatus, reason: Reason | None, late_state: str) -> list[F
         facts.append(Fact("trigger", history.plain(found.change.reason)))
     elif run.phase == "live" and reason is Reason.STOPPING_WORKERS:
         facts.append(Fact("trigger", history.plain(run.reason)))
-    if found.late_count > 3 or (found.late and reason is Reason.TOO_FEW_NODES):
+    if found.late and run.phase in ("ended", "closed"):
+        facts.append(Fact("saving", fold(found.late, found.late_count)))
+    elif found.late_count > 3 or (found.late and reason is Reason.TOO_FEW_NODES):
         facts.append(Fact(late_state, fold(found.late, found.late_count)))
     if found.missing:
         source = found.missing_from and f"(from {found.missing_from})"

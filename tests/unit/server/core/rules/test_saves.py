@@ -2,7 +2,7 @@
 
 import pytest
 
-from rdzv.cli.verdict import judge
+from rdzv.cli.verdict import Fact, judge
 from rdzv_proto import limits
 from rdzv_proto import messages as msg
 from rdzv_server.core.rules.quorum import SAVING
@@ -145,6 +145,7 @@ def test_an_ended_job_names_the_node_that_still_saves(lab: Lab, end: str) -> Non
     (old,) = training(lab, policy(1), "a")
     steps_aside(old)
     assert (lab.status().phase, blamed(lab)[1]) == ("ended", ["a"])
+    assert judge(lab.status()).facts[0] == Fact("saving", "a")
     if end == "exits":
         old.ask(msg.Saving(for_ms=0))
     elif end == "is killed":
