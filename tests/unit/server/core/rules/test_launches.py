@@ -181,6 +181,7 @@ def test_a_join_does_not_wait_for_a_stopping_job_beyond_its_timeout(lab: Lab) ->
     assert some(node.join(timeout_ms=500).error).retry_after_ms == 500
     error = some(node.join(timeout_ms=0).error)
     assert (error.code, error.retry_after_ms) == (ErrorCode.JOIN_TIMEOUT, 0)
+    assert "is stopping" in error.action
 
 
 def test_a_resubmission_of_another_size_asks_again_until_the_cancelled_job_has_saved(
