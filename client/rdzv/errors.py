@@ -14,7 +14,7 @@ RdzvError
   GenerationEnded: join again
     SessionLost, UnknownEpoch
   Timeout
-    JoinTimeout, WaitTimeout, RequestTimeout, BarrierTimeout, IdTimeout
+    JoinTimeout, WaitTimeout, RequestTimeout, BarrierTimeout, IdTimeout, NodeIdBusy
   Unreachable
     ConnectionLost, ShuttingDown, ServerBusy, NotLeader, Superseded
 """
@@ -322,6 +322,12 @@ class WarmUpFirst(RdzvError):
     """The job is elastic, so this torchrun agent starts its workers before it gets a rank."""
 
     code = ErrorCode.WARM_UP_FIRST
+
+
+class NodeIdBusy(Timeout):
+    """The last process with this node id was still saving when `connect_timeout` ran out."""
+
+    code = ErrorCode.NODE_ID_BUSY
 
 
 class ConnectionLost(Unreachable):

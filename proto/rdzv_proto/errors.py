@@ -66,6 +66,7 @@ class ErrorCode(enum.IntEnum):
     NOT_LEADER = 38
     DRAIN_REFUSED = 39
     WARM_UP_FIRST = 40
+    NODE_ID_BUSY = 41
     CONNECTION_LOST = 101
     REQUEST_TIMEOUT = 102
 
@@ -259,8 +260,7 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             _C.SUPERSEDED,
             True,
             Retry.NO,
-            "A newer connection or a newer request of the same process took this one's place. Or, "
-            "for a hello, the last process with this node id is still stopping.",
+            "A newer connection or a newer request of the same process took this one's place.",
             "No action is needed; the newer one continues.",
             _CONNECTION,
         ),
@@ -434,6 +434,14 @@ ERRORS: dict[ErrorCode, ErrorInfo] = {
             "The job is elastic, so a node starts its workers before it gets a rank.",
             "The torchrun backend does this automatically.",
             _STATE,
+        ),
+        ErrorInfo(
+            _C.NODE_ID_BUSY,
+            True,
+            Retry.LATER,
+            "The last process with this node id is stopping, and its workers may still be saving.",
+            "The client waits for its exit. If that takes longer than connect_timeout, raise that.",
+            _TIMEOUT,
         ),
         ErrorInfo(
             _C.CONNECTION_LOST,

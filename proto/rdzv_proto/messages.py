@@ -1057,10 +1057,10 @@ class WorkersUp(Request, frozen=True, kw_only=True):
 
 
 class Saving(Request, frozen=True, kw_only=True):
-    """Report that this node's elastic workers are stopping, and may write a checkpoint.
+    """Report that this node's workers are stopping, and may write a checkpoint.
 
     Meanwhile a generation forms only if one of its nodes has the training state. The report
-    outlasts a `leave`, but not the session or a restart of the server.
+    outlasts a `leave` and a restart of the server, but not the session.
     """
 
     op = "saving"
@@ -1068,8 +1068,8 @@ class Saving(Request, frozen=True, kw_only=True):
     for_ms: Ms
     """How long they may take. With 0 and without `leaves`, they have exited."""
     leaves: bool = False
-    """The node is about to leave the job, so its place becomes free. Any agent that gets a stop
-    signal reports just this, with a `for_ms` of 0. It does outlast a restart of the server.
+    """The node is about to leave the job, so its place becomes free. Every agent reports its
+    stop signal in this way. While elastic workers still train, it gives a `for_ms` of 0.
     """
 
 

@@ -73,6 +73,12 @@ def replacement_overtakes_the_last_save(patch: Patch) -> None:
     patch(saves, "awaited_until", lambda run: 0.0)
 
 
+@mutant("S42", Mode.SIGNALLED, seed=17)
+def spare_overtakes_a_preempted_node(patch: Patch) -> None:
+    """The others wait for a preempted node only as long as for any survivor."""
+    patch(saves, "awaited_until", lambda run: 0.0)
+
+
 @mutant("L13", scenario="elastic_last_save")
 def survivor_waits_for_a_save(patch: Patch) -> None:
     """A node that has the state waits for a checkpoint that it does not need."""

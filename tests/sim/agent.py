@@ -36,6 +36,7 @@ class Stage(enum.Enum):
     EXCHANGE = "exchange"
     RUNNING = "running"
     STOPPING = "stopping"
+    SAVING = "saving"
     EXIT = "exit"
     GONE = "gone"
 
@@ -78,6 +79,8 @@ class Agent:
         self.joined: msg.Joined | None = None
         self.asked_at = 0.0
         """When it sent its latest join."""
+        self.saves_until = 0.0
+        """When its workers have written their last checkpoint, after a stop signal."""
         self.met: dict[msg.Fence, float] = {}
         """When it first passed the barrier of all members, by generation."""
         self.incarnation = hashlib.sha256(f"{self.node_id}/{process}".encode()).digest()[:16]

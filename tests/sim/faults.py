@@ -175,6 +175,16 @@ def drain(world: World, agent: Agent) -> None:
     agent.terminate()
 
 
+def cancel(world: World, agent: Agent) -> None:
+    """Signal all nodes of a job, and submit it again at once, sometimes with the same node ids."""
+    rng = world.rng
+    keeps_ids = rng.random() < 0.3
+    for old in world.of_run(agent.run):
+        world.clock.after(rng.uniform(0, 0.2), partial(old.client.when_running, old.terminate))
+        again = world.starter(old.run, old.name, old.policy, old.node_id if keeps_ids else "")
+        world.clock.after(rng.uniform(0.1, 2), again)
+
+
 def newcomer(world: World, agent: Agent) -> None:
     """Start a node in any run. This reopens a run that has ended."""
     run = world.rng.choice(list(world.policies))
@@ -280,6 +290,9 @@ ALWAYS = (
 
 OF_OPERATORS = (*[operator_drains] * 5, operator_reopens, *[newcomer] * 3)
 """More faults for the mode with an operator. Newcomers make up for the drained nodes."""
+
+OF_SCHEDULERS = (cancel, cancel, *[drain] * 4, *[newcomer] * 3)
+"""More faults for the mode in which agents report their stop signals."""
 
 OF_WORKERS = (worker_away, worker_away, worker_away, worker_dies)
 """More faults for runs whose workers have their own sessions."""

@@ -55,6 +55,8 @@ class Rules:
         """These have seen their job run without them, and have had no rank since."""
         self._newest: dict[tuple[str, str, int], tuple[Agent, Fence]] = {}
         """The newest process that got a rank, and its last fence, by run, node and epoch."""
+        self._savers: dict[Agent, tuple[int, Fence]] = {}
+        """The session of each confirmed stop signal, and the run's newest generation then."""
 
     def assigned(self, agent: Agent, joined: Joined) -> None:
         """Check an assignment (S1, S3, S4)."""
@@ -65,6 +67,7 @@ class Rules:
         ranks = self._holders.setdefault(key, {})
         if not ranks:
             self.generations += 1
+            self._no_save_is_overtaken(agent.run, joined.fence)
         holder = ranks.setdefault(joined.group_rank, agent.label)
         assert holder == agent.label, (
             f"S1: rank {joined.group_rank} of {key}: {holder} and {agent.label}"
@@ -101,6 +104,23 @@ class Rules:
             )
         else:
             self._newest[node] = agent, joined.fence
+
+    def saves(self, agent: Agent) -> None:
+        run = self._world.server.core.tables.runs.get(agent.run)
+        welcome = agent.client.session.welcome
+        if run is not None and run.fence is not None and welcome is not None:
+            self._savers[agent] = welcome.session, run.fence
+
+    def _no_save_is_overtaken(self, run: str, fence: Fence) -> None:
+        """Only a join timeout, or the end of the saver's time or session, allows that."""
+        world, now = self._world, self._world.clock.now
+        joining = (one for one in world.of_run(run) if one.stage is Stage.JOINING)
+        if any(now - one.asked_at > world.policies[run].join_timeout_ms / 1000 for one in joining):
+            return
+        for saver, (session, before) in self._savers.items():
+            is_known = session in world.server.core.tables.sessions
+            if saver.run == run and is_known and now < saver.saves_until:
+                assert fence <= before, f"S42: {fence} began while {saver.label} saves"
 
     def _state(self, fence: Fence) -> int:
         """Return a number that changes only when the server loses its state."""

@@ -19,7 +19,12 @@ from tests.sim.world import Mode, World
 SLICE = 20
 """The seeds of one slow test. Small slices spread evenly over the workers."""
 
-SEEDS = dict.fromkeys(Mode, 500) | {Mode.LONG: 40, Mode.OPERATED: 100, Mode.ELASTIC: 200}
+SEEDS = dict.fromkeys(Mode, 500) | {
+    Mode.LONG: 40,
+    Mode.OPERATED: 100,
+    Mode.ELASTIC: 200,
+    Mode.SIGNALLED: 60,
+}
 
 REGRESSIONS = {
     "lost join was refused": Case(2, Mode.STEADY),

@@ -33,6 +33,7 @@ from tests.sim.liveness import HealedQuorum, check_progress
 from tests.sim.net import Clock
 from tests.sim.rules import Rules
 from tests.sim.server import SimServer
+from tests.sim.signalled_agent import SHUTDOWN_S, SignalledAgent
 from tests.sim.workload import BarrierRules
 
 CHAOS_S = 40.0
@@ -84,6 +85,11 @@ class Mode(enum.Enum):
     """Like DURABLE, with domains and segments, and with an operator who drains nodes."""
     ELASTIC = "elastic"
     """Like DURABLE, with workers that warm up first and outlive their generation."""
+    SIGNALLED = "signalled"
+    """Like DURABLE, with jobs that are preempted or cancelled, and save before they leave."""
+
+
+AGENTS = {Mode.ELASTIC: ElasticAgent, Mode.SIGNALLED: SignalledAgent}
 
 
 class World:
@@ -98,7 +104,7 @@ class World:
         self.faults = 0
         self.processes = 0
         self.quorums: list[HealedQuorum] = []
-        durable = mode in (Mode.DURABLE, Mode.LONG, Mode.OPERATED, Mode.ELASTIC) or (
+        durable = mode in (Mode.DURABLE, Mode.LONG, Mode.OPERATED, *AGENTS) or (
             mode is Mode.LIVENESS and seed % 2 == 1
         )
         self._kinds = list(faults.ALWAYS)
@@ -108,6 +114,9 @@ class World:
             self._kinds.append(faults.disk_full)
         if mode is Mode.OPERATED:
             self._kinds += faults.OF_OPERATORS
+        self._save_s = SHUTDOWN_S if mode is Mode.SIGNALLED else 0.0
+        if mode is Mode.SIGNALLED:
+            self._kinds += faults.OF_SCHEDULERS
         guarded = self.rng.random() < 0.25
         self.master = Token(EVERYTHING, self.rng.randbytes(SECRET_BYTES)) if guarded else None
         """The master token, if the server requires authentication."""
@@ -158,7 +167,7 @@ class World:
             self.clock.run_until(CHAOS_S)
             self._faults_left, self.calm = False, True
             self._heal()
-            self.clock.run_until(CHAOS_S + CALM_S)
+            self.clock.run_until(CHAOS_S + self._save_s + CALM_S)
             self.rules.at_rest()
         self.verdict = judge(self.recorder.history(), math.inf, TRIED_MAX)
         assert not self.verdict.violations, self.verdict.violations[0]
@@ -212,7 +221,7 @@ class World:
             token = self.master if self.rng.random() < 0.2 else self.token_of(run)
         rng = self.rng
         late_s = faults.late_times(rng) if rng.random() < faults.LATE else None
-        agent = (ElasticAgent if self.mode is Mode.ELASTIC else Agent)(
+        agent = AGENTS.get(self.mode, Agent)(
             self, name, run, policy, node_id=node_id, process=self.processes,
             restarts=self.rng.randint(0, 2), token=token, late_s=late_s,
             spoken=self._spoken(f"process {self.processes}"),
@@ -244,7 +253,7 @@ class World:
             min_nodes=low,
             max_nodes=high,
             node_unit=unit,
-            join_timeout_ms=round(JOIN_S * 1000),
+            join_timeout_ms=round((JOIN_S + self._save_s) * 1000),
             last_call_timeout_ms=1000 * rng.choice(LAST_CALLS_S),
             below_min=rng.choice(("stop", "wait")),
             worker_store=rng.choice(("rank0", "server")),

@@ -100,6 +100,7 @@ class Reconnect:
         self._refusal: Error | None = None
         self._refused_at = 0
         """The first refusal of a new client's token or version, and the failures before it."""
+        self._id_busy: tuple[float, Error] | None = None
         self._may_fail_over = True
         """A new worker knows its agent's epoch, but not yet if that server has failover."""
         self._avoids_until: float | None = None
@@ -200,6 +201,14 @@ class Reconnect:
         """A server knows our token. It has only put us off, so the count begins again."""
         self._refusal = None
 
+    def note_busy_id(self, now: float, refusal: Error) -> None:
+        self._id_busy = now, refusal
+
+    def busy_id(self, now: float) -> Error | None:
+        """Return the refusal if only our node id keeps us out. Each attempt renews it."""
+        at, refusal = self._id_busy or (now, None)
+        return refusal if now - at < WARN_S else None
+
     def excuse_stop(self, now: float) -> None:
         """The server may have been back for long while this process could not try."""
         if self._had_contact and (late_s := now - self.warn_at) > STOPPED_S:
@@ -214,6 +223,8 @@ class Reconnect:
     def timeout_error(self, now: float, where: str, last_error: str) -> Error:
         if self._refusal is not None and not self._had_contact:
             return self._refusal
+        if (refusal := self.busy_id(now)) is not None:
+            return refusal
         contact = "lost contact with" if self._had_contact else "cannot reach"
         text = (
             f"{contact} rdzv-server at {where} for {now - self.away_since:.1f} s (limit "
@@ -227,7 +238,7 @@ class Reconnect:
 
     def welcomed(self, lease_s: float = math.inf, *, failover: bool = False) -> None:
         self._had_contact, self.remark, self._lease_s = True, "", lease_s
-        self._may_fail_over, self._avoids_until = failover, None
+        self._may_fail_over, self._avoids_until, self._id_busy = failover, None, None
         self._excused_s = 0.0
         self._failures = 0
 

@@ -287,10 +287,7 @@ class ClientSession:
                 self._over(plan.timeout_error(now, self.where, self.last_error))
             elif now >= plan.warn_at:
                 plan.warned(now)
-                elapsed = now - plan.away_since
-                self._events.append(
-                    ServerUnreachable(elapsed, plan.timeout_s, plan.explain(self.last_error))
-                )
+                self._events.append(self._still_outside(now))
 
     # --- internals ----------------------------------------------------------------------------
 
@@ -450,6 +447,8 @@ class ClientSession:
         self.last_error = reply.message
         self._pause_s = reply.retry_after_ms / 1000
         self._server_was_busy = reply.code == ErrorCode.SERVER_BUSY and self._resume is None
+        if reply.code == ErrorCode.NODE_ID_BUSY:
+            plan.note_busy_id(now, reply)
         if reply.code in (ErrorCode.SESSION_LOST, ErrorCode.UNKNOWN_EPOCH) and self._resume:
             self._session_gone(reply)
             self._send_hello(now)
@@ -484,6 +483,14 @@ class ClientSession:
             if not self._in_flight.queues(request_id):
                 self._send(request_id, self._with_standing(message))
         self._send_queued()
+
+    def _still_outside(self, now: float) -> Event:
+        plan = self.reconnect
+        elapsed_s = now - plan.away_since
+        if (refusal := plan.busy_id(now)) is None:
+            return ServerUnreachable(elapsed_s, plan.timeout_s, plan.explain(self.last_error))
+        waited = f"this node has waited {elapsed_s:.0f} s of at most {plan.timeout_s:.0f} s"
+        return msg.Notice(message=f"{refusal.message}; {waited}")
 
     def _check_lease(self, asked_s: float) -> None:
         if asked_s > max(self.lease_s, LEASE_S_MAX):

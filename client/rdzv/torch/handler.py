@@ -52,6 +52,7 @@ from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, 
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.port import LOOPBACK, ReservedPort
 from rdzv.torch.workers import Workers, find, signal_group
+from rdzv_proto.limits import DURATION_MS_MAX
 from rdzv_proto.messages import Done, Finished, Saving
 
 log = logging.getLogger("rdzv")
@@ -172,7 +173,7 @@ class RdzvHandler(RendezvousHandler):
         self._finished = False
         self._finish_confirmed = False
         self._got_sigterm = False
-        self._stopping = False
+        self._stopping = self._saves = False
         """A signal has made torch begin to stop the workers."""
         self._pid = os.getpid()
         self._nat_warned = False
@@ -464,9 +465,13 @@ class RdzvHandler(RendezvousHandler):
             self._kill_unplaced_workers()
 
     def _announce_leave(self) -> None:
-        """The workers may take long to exit, and the next job may come meanwhile."""
-        if os.getpid() == self._pid:  # A forked worker inherits the signal handler.
-            self._node.engine.submit(Saving(for_ms=0, leaves=True), lambda _: None)
+        """The workers may take long to save, and no others may start before they have."""
+        if os.getpid() != self._pid:  # A forked worker inherits the signal handler.
+            return
+        is_elastic = self._supervisor is not None and self._supervisor.in_charge
+        self._saves = self._started_in_world and not is_elastic  # The supervisor reports its own.
+        for_ms = round(min(self._shutdown_s * 1000, DURATION_MS_MAX)) if self._saves else 0
+        self._node.engine.submit(Saving(for_ms=for_ms, leaves=True), lambda _: None)
 
     def _kill_unplaced_workers(self) -> None:
         """On a signal, a provisional rank 0 might save untrained weights over the checkpoint."""
@@ -580,6 +585,8 @@ class RdzvHandler(RendezvousHandler):
             if self._got_sigterm and exit_code in (-signal.SIGTERM, 128 + signal.SIGTERM):
                 # A scheduler has signalled all processes, and a shell around a worker died first.
                 kind, detail, exit_code = "drained", "it got SIGTERM", None
+            if self._saves:
+                self._node.engine.submit(Saving(for_ms=0), lambda _: None)
             self._node.close(kind, detail, exit_code, limit_s)
             self._export.remove()
             atexit.unregister(self._at_exit)

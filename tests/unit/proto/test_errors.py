@@ -48,7 +48,7 @@ def test_codes_on_the_wire_never_change() -> None:
         "ID_MISMATCH": 27, "NCCL_VERSION_MISMATCH": 28, "DUPLICATE_ID": 29, "MINTER_LOST": 30,
         "MINT_FAILED": 31, "ID_FAILED": 32, "ID_TIMEOUT": 33, "ALREADY_USED": 34,
         "UNROUTABLE_ROOT": 35, "SERVER_BUSY": 36, "NOT_PERMITTED": 37, "NOT_LEADER": 38,
-        "DRAIN_REFUSED": 39, "WARM_UP_FIRST": 40,
+        "DRAIN_REFUSED": 39, "WARM_UP_FIRST": 40, "NODE_ID_BUSY": 41,
     }  # fmt: skip
 
 

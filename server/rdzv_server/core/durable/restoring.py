@@ -6,6 +6,7 @@ Records that make no sense raise `UnreadableError`.
 """
 
 from collections.abc import Iterator, Mapping
+from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -205,7 +206,7 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
             fence=record.fence, rank=record.rank, token_hash=record.token_hash,
             worker_hashes=tuple(record.worker_hashes), domain=record.domain,
         )  # fmt: skip
-        session.first_host = record.first_host
+        session.first_host, session.saving_ms = record.first_host, record.saving_ms
         session.heard_at = session.dropped_at = tables.t
         session.recover_until = tables.t + max(session.lease_s, recovery_s)
         tables.add_session(session)
@@ -219,6 +220,9 @@ def _sessions(tables: Tables, rows: list[tuple[Key, bytes]]) -> None:
             members.append((tables.runs[record.run], session, record.member))
         tables.deadlines.set(("session", session.id, 0), session.recover_until)
     tables.silence.disconnects.note_restored(one.id for one in tables.nodes.values())
+    for session in filter(attrgetter("saving_ms"), tables.sessions.values()):
+        if (run := tables.runs.get(session.run_id)) is not None:
+            run.saving[session.id] = tables.t + session.saving_ms / 1000
     for run, session, part in sorted(members, key=lambda row: row[2].order):
         member = session.member = Member(session, part.order)
         member.seat, member.finished = part.seat, part.finished

@@ -283,18 +283,20 @@ def _reply(session: Session, request_id: int) -> bytes | None:
 
 
 def _session(session: Session) -> records.StoredSession:
+    """Python takes a slow path for a call with more than 15 keywords."""
     member = session.member
     return records.StoredSession(
-        role=session.role.value,
-        run=session.run_id,
-        node_id=session.node_id,
-        name=session.name,
-        incarnation=session.incarnation,
-        token_hash=session.token_hash,
-        lease_s=session.lease_s,
-        client=session.client,
+        session.role.value,
+        session.run_id,
+        session.node_id,
+        session.name,
+        session.incarnation,
+        session.token_hash,
+        session.lease_s,
+        session.client,
         domain=session.domain,
         first_host=session.first_host,
+        saving_ms=session.saving_ms,
         acknowledged=0,
         fence=session.fence,
         rank=session.rank,

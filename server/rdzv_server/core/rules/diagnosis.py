@@ -97,7 +97,7 @@ def _savers(tables: Tables, run: Run | None) -> list[str]:
     """An elastic node may leave before its workers have saved, and that can end the job."""
     saving = () if run is None else run.saving.items()
     sessions = (tables.sessions[one] for one, until in saving if tables.t < until)
-    return [label(session) for session in sessions if not session.suspect]
+    return [label(session) for session in sessions if session.may_still_save(tables.t)]
 
 
 def _close(tables: Tables, run: Run | None) -> HistoryEntry | None:

@@ -341,7 +341,7 @@ def _settle_rivals(tables: Tables, run: Run) -> None:
     silent = {}
     while run.contested:
         node_id, rival = run.contested.popitem()
-        if not rival.session.may_be_dead(tables.t):
+        if not rival.may_be_going(tables.t):
             for member in rival.heirs:
                 refusal = membership.duplicate_rank(run, member, rival, member.hint)
                 generations.refuse_join(tables, run, member, refusal.reply())
@@ -423,7 +423,7 @@ def _warn_of_duplicate_agents(tables: Tables, run: Run) -> None:
     agents: list[Participant | Member] = [*generation.participants, *standbys]
     for agent in agents:
         known = run.members.get(agent.node_id)
-        if known is not None and known.session.may_be_dead(tables.t):
+        if known is not None and known.may_be_going(tables.t):
             continue  # The other is probably its successor.
         other = by_name.setdefault(agent.name, agent.node_id)
         if other != agent.node_id:

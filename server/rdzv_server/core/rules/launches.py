@@ -35,9 +35,6 @@ end early, which the join should learn within seconds.
 ASK_AGAIN_S_STOPPING = 1.0
 """Nobody knows when a save ends, and all nodes of the next job may be asking."""
 
-SAVER_SILENT_S_MAX = 60.0
-"""With a long lease, a dead machine would keep its node id until the replacement has given up."""
-
 _OWN_ID = "Give each job its own --rdzv-id (or PET_RDZV_ID, if the launcher has no such flag)."
 
 
@@ -169,9 +166,7 @@ def await_exit(tables: Tables, holder: Session) -> None:
     A job that goes on needs the replacement at once, and could even finish while that waits.
     """
     run, member = tables.runs.get(holder.run_id), holder.member
-    has_hung_up = holder.suspect and holder.seen_since_start
-    is_silent = tables.t - holder.heard_at >= min(holder.lease_s / 2, SAVER_SILENT_S_MAX)
-    if run is None or has_hung_up or is_silent:
+    if run is None or not holder.may_still_save(tables.t):
         return
     if member is None:
         goes_on = (m.has_state and m.stopping_since is None for m in run.members.values())
@@ -180,19 +175,16 @@ def await_exit(tables: Tables, holder: Session) -> None:
         saves = member.stopping_since is not None and _is_cancelled(tables, run)
     if saves:
         raise Refused(
-            ErrorCode.SUPERSEDED,
+            ErrorCode.NODE_ID_BUSY,
             f"run {run.id!r}: the last process with node id {holder.node_id!r} is stopping, and "
             "its workers may still be saving",
-            "This one takes its place when they have exited. If that takes longer than "
-            "connect_timeout, raise that.",
-            round(ASK_AGAIN_S_STOPPING * 1000),
+            retry_after_ms=round(ASK_AGAIN_S_STOPPING * 1000),
         )
 
 
 def _is_cancelled(tables: Tables, run: Run) -> bool:
     """A scheduler often cancels a job because one of its nodes has died. That one never says so."""
-    others = (m for m in run.members.values() if m.is_working and m.stopping_since is None)
-    return run.loses_a_node and all(member.session.may_be_dead(tables.t) for member in others)
+    return run.loses_a_node and all(one.session.may_be_dead(tables.t) for one in run.staying())
 
 
 def check_takeover(tables: Tables, holder: Session, script: str) -> None:

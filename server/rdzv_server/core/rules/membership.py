@@ -435,12 +435,12 @@ def _enter(tables: Tables, run: Run, session: Session, ask: msg.Join) -> Member:
 
 
 def _rank_rival(tables: Tables, run: Run, member: Member, hint: int | None) -> Member | None:
-    """Return the member that holds this rank hint and may be dead. Refuse if it is alive."""
+    """Return the member that holds this rank hint and may be going. Refuse if it stays."""
     holder = None if hint is None else run.hints.get(hint)
     if holder is None or holder is member or member.drain is not None:
         return None
     may_wait = len(holder.heirs) < HEIRS_MAX or member.rival is holder
-    if may_wait and holder.session.may_be_dead(tables.t):
+    if may_wait and holder.may_be_going(tables.t):
         return holder
     if member.join is None and member.seat is None:
         tables.save_hints(member)

@@ -1,5 +1,6 @@
 """Keeps new workers from reading the checkpoint while old ones may still be writing it.
 
+An ordinary node reports its stop signal, and stays a member until its workers have exited.
 An elastic node steps aside at once, so that the others go on while its workers run their cleanup.
 Only the server sees whether any of those others has the training state.
 """
@@ -26,12 +27,17 @@ def note(tables: Tables, session: Session, report: msg.Saving) -> msg.Done:
         end(tables, run, session)
     if report.for_ms and len(run.saving) < limits.MEMBERS_PER_RUN_MAX:  # Each status lists them.
         run.saving[session.id] = tables.t + report.for_ms / 1000
+        session.saving_ms = report.for_ms
+        tables.save("session", session.id)
         tables.touch(run)
     return msg.Done()
 
 
 def end(tables: Tables, run: Run, session: Session) -> None:
     """Workers that started before now may have read an older checkpoint."""
+    if session.saving_ms:
+        session.saving_ms = 0
+        tables.save("session", session.id)
     if run.saving.pop(session.id, None) is not None:
         run.trained_until = tables.t
         tables.touch(run)

@@ -59,6 +59,7 @@ class StoredSession(_Stored, frozen=True):
     member: StoredMember | None = None
     domain: str = ""
     first_host: str = ""
+    saving_ms: int = 0
 
 
 class StoredMember(_Stored, frozen=True):
@@ -223,8 +224,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 def pack(value: Any) -> bytes:
     """Encode a record, truncated to the bounds that `unpack` checks."""
-    kind: Any = type(value)
-    return _encode(_fitted(value) if bounds.bounded(kind) else value)
+    return _encode(_fitted(value) if bounds.bounded(value.__class__) else value)
 
 
 def _fitted[T](value: T) -> T:

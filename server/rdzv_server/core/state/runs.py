@@ -412,8 +412,14 @@ class Run:
     @property
     def is_stopping(self) -> bool:
         """True if all of them are, as after a cancel."""
-        working = (member for member in self.members.values() if member.is_working)
-        return self.loses_a_node and all(member.node_id in self.stopping for member in working)
+        return self.loses_a_node and not any(self.staying())
+
+    def staying(self) -> Iterator[Member]:
+        """Yield the working participants that have not said that they are about to leave."""
+        if len(self.stopping) < len(self.members):  # After a cancel, thousands ask every second.
+            yield from (
+                m for m in self.members.values() if m.is_working and m.stopping_since is None
+            )
 
     @property
     def leaving(self) -> int:

@@ -21,6 +21,9 @@ from rdzv_server.core.state.quotas import Account, LargeReply, has_content, shru
 SCOPE_ACCOUNTS = {scope: payers.outside_runs(scope.value) for scope in Scope}
 """The accounts of tools whose tokens are for all runs."""
 
+SAVER_SILENT_S_MAX = 60.0
+"""With a long lease, a dead machine would keep its node id until the replacement has given up."""
+
 
 class Role(enum.Enum):
     """The kind of client, as declared in its hello."""
@@ -147,6 +150,8 @@ class Session:
     """The generation a worker is attached to."""
     rank: int = 0
     """Global rank of a worker."""
+    saving_ms: int = 0
+    """The time that its stopping workers were given. A restart of the server begins it anew."""
     process_name: str = ""
     """Its name in communicators, once it has one. All its ranks share this text."""
 
@@ -170,6 +175,11 @@ class Session:
     def may_be_dead(self, now: float) -> bool:
         """A machine that loses power closes no connection. It only misses its heartbeats."""
         return self.suspect or now - self.heard_at >= self.lease_s / 2
+
+    def may_still_save(self, now: float) -> bool:
+        """False once a stopping process has exited or died. A server restart proves neither."""
+        has_hung_up = self.suspect and self.seen_since_start
+        return not has_hung_up and now - self.heard_at < min(self.lease_s / 2, SAVER_SILENT_S_MAX)
 
     @property
     def is_local(self) -> bool:
@@ -331,6 +341,10 @@ class Member:
     def is_working(self) -> bool:
         """True if it had a rank in the last generation, and has not finished."""
         return self.seat is not None and not self.finished
+
+    def may_be_going(self, now: float) -> bool:
+        """True if its replacement may be here already, and should wait instead of being refused."""
+        return self.stopping_since is not None or self.session.may_be_dead(now)
 
     @property
     def stored_hint(self) -> int | None:

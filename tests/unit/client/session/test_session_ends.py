@@ -313,6 +313,23 @@ def test_a_temporary_refusal_is_retried(driver: Driver, code: ErrorCode) -> None
     assert driver.welcome() == [(join, JOIN)]
 
 
+@pytest.mark.parametrize("server_dies", [False, True])
+def test_a_node_that_waits_for_its_id_blames_the_server_only_if_that_is_gone(
+    driver: Driver, server_dies: bool
+) -> None:
+    driver.answer_hello(busy := error(ErrorCode.NODE_ID_BUSY, "it still saves"))
+    driver.hang_up()
+    while not driver.session.over:
+        driver.now += 1
+        driver.session.tick(driver.now)
+        if not (server_dies or driver.session.over):
+            driver.answer_hello(busy)
+            driver.hang_up()
+    kinds = {type(event) for event in driver.events()} - {StateChanged, msg.View}
+    assert kinds == {ServerUnreachable if server_dies else msg.Notice}
+    assert (driver.session.failure == busy) is not server_dies
+
+
 def test_l6_a_refusal_can_request_a_pause(driver: Driver) -> None:
     driver.answer_hello(msg.Error(code=ErrorCode.SHUTTING_DOWN, message="bye", retry_after_ms=4000))
     driver.hang_up()

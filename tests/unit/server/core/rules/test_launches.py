@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from rdzv_proto.errors import ErrorCode
 from rdzv_proto.messages import Launch, Notice, Saving
 from rdzv_server.core.events import StorageTrouble
-from rdzv_server.core.rules.launches import SAVER_SILENT_S_MAX
+from rdzv_server.core.state.sessions import SAVER_SILENT_S_MAX
 from tests.lab import RUN, Lab, Node, beat_all, policy, refused, some
 from tests.unit.server.core.rules.test_history import entries
 
@@ -154,7 +154,7 @@ def test_a_fixed_node_id_stays_with_its_process_while_that_saves(
     if stepped_aside:
         old.leave("drained")
     new = lab.node("a", incarnation=2, hello=False)
-    assert some(new.hello().refused).code is ErrorCode.SUPERSEDED
+    assert some(new.hello().refused).code is ErrorCode.NODE_ID_BUSY
     if end == "closes":
         old.lose()
     else:
@@ -162,10 +162,16 @@ def test_a_fixed_node_id_stays_with_its_process_while_that_saves(
     assert new.hello().refused is None
 
 
-def test_a_restart_of_the_server_does_not_free_the_id_of_a_node_that_saves(lab: Lab) -> None:
-    join(lab, "a", PLAIN).ask(Saving(for_ms=0, leaves=True))
+@pytest.mark.parametrize("stepped_aside", [False, True])
+def test_a_restart_of_the_server_does_not_free_the_id_of_a_node_that_saves(
+    lab: Lab, stepped_aside: bool
+) -> None:
+    old = join(lab, "a", PLAIN)
+    old.ask(Saving(for_ms=60_000 * stepped_aside, leaves=True))
+    if stepped_aside:
+        old.leave("drained")
     lab.restart()
-    assert some(lab.node("a", incarnation=2).refused).code is ErrorCode.SUPERSEDED
+    assert some(lab.node("a", incarnation=2).refused).code is ErrorCode.NODE_ID_BUSY
 
 
 def test_a_long_lease_does_not_keep_the_id_of_a_stopping_node_that_has_died(lab: Lab) -> None:
@@ -230,12 +236,37 @@ def test_a_replacement_waits_while_a_participant_is_silent(
         assert new.rank == 1
 
 
-def test_a_replacement_that_waits_is_not_told_of_duplicate_agents(lab: Lab) -> None:
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_replacement_waits_for_the_rank_of_a_node_that_saves(lab: Lab, restart: bool) -> None:
+    rules = policy(2, join_timeout_s=100)
+    a, b = (lab.node(name, rules=rules, hint=rank) for rank, name in enumerate("ab"))
+    for node in (a, b):
+        node.join(launch=PLAIN)
+    a.ask(Saving(for_ms=60_000, leaves=True))
+    if restart:
+        lab.restart()
+        b.resume()
+    new = lab.node("c", rules=rules, hint=0).join(launch=PLAIN)
+    if restart:
+        a.resume()
+    beat_all(lab, [a, b, new], 40)
+    assert new.answer is None
+    a.ask(Saving(for_ms=0))
+    a.leave("drained")
+    assert b.join(launch=PLAIN).live_fence() == new.live_fence()
+    assert new.rank == 0
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_a_replacement_that_waits_is_not_told_of_duplicate_agents(lab: Lab, saves: bool) -> None:
     nodes = [lab.node(host, node_id=f"n{at}", rules=policy(3)) for at, host in enumerate("aab")]
     for node in nodes:
         node.join(launch=PLAIN)
-    nodes[-1].lose()
-    new = lab.node("c", rules=policy(3)).join(launch=OTHER)
+    if saves:
+        nodes[0].ask(Saving(for_ms=60_000, leaves=True))
+    else:
+        nodes[-1].lose()
+    new = lab.node("c", rules=policy(3)).join(launch=PLAIN if saves else OTHER)
     assert (new.answer, new.notices) == (None, [])
 
 

@@ -41,6 +41,42 @@ def test_a_replacement_waits_and_learns_that_its_checkpoint_may_be_old(
     assert new.assignment.idle_ms == 0
 
 
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("end", ["exits", "is killed", "hangs"])
+def test_s42_survivors_of_an_ordinary_job_wait_for_the_whole_save_of_a_preempted_node(
+    lab: Lab, restart: bool, end: str
+) -> None:
+    survivor, old = lab.world("a", "b", rules=policy(1, 2, join_timeout_s=4 * SAVE_S))
+    first = survivor.live_fence()
+    old.ask(msg.Saving(for_ms=1000 * SAVE_S, leaves=True))
+    if restart:
+        lab.restart()
+        survivor.resume()
+        old.resume()
+    survivor.join()
+    beat_all(lab, [survivor, old], SAVE_S - 10)
+    assert survivor.answer is None
+    assert blamed(lab) == ("Saving", ["b"])
+    if end == "exits":
+        old.ask(msg.Saving(for_ms=0))
+        old.leave("drained")
+    elif end == "is killed":
+        old.lose()
+        lab.advance(2)
+    else:
+        beat_all(lab, [survivor, old], 11)
+    assert survivor.live_fence() > first
+
+
+def test_a_save_that_is_over_delays_nobody_after_a_restart_of_the_server(lab: Lab) -> None:
+    (old,) = training(lab, policy(1), "a")
+    steps_aside(old)
+    old.ask(msg.Saving(for_ms=0))
+    lab.restart()
+    join(new := lab.node("b", rules=policy(1)))
+    assert new.joined is not None
+
+
 def test_a_world_whose_last_node_saves_before_it_leaves_is_about_to_change(lab: Lab) -> None:
     survivor, old = training(lab, policy(1, 2), "a", "b")
     steps_aside(old)
