@@ -82,4 +82,5 @@ class ClientAccess:
                 if own
                 else "require a client certificate (tls_cert)"
             )
-        return f"{reason} during the hello; does it {guess}?"
+        proxy = "Or is it a proxy without a healthy server?"
+        return f"{reason} during the hello; does it {guess}? {proxy}"

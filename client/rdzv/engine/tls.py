@@ -50,7 +50,8 @@ NOT_TLS = (
 )
 HUNG_UP = (
     "the server closed the connection during the TLS handshake: if it runs without --tls-cert, "
-    "leave tls_ca and tls_cert out; otherwise it may wait for etcd, or have no connection left"
+    "leave tls_ca and tls_cert out; otherwise it may wait for etcd, have no connection left, "
+    "or be a proxy without a healthy server"
 )
 STILL_BUSY = "its last TLS handshake is still being worked on; another program may have this port"
 

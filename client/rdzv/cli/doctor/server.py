@@ -79,7 +79,10 @@ def _check_tls(sock: socket.socket, to: Endpoint, target: Target) -> list[Findin
         )
         return [Finding("TLS", "failed", "the handshake got no answer", fix)]
     except OSError as error:
-        fix = "Look for connections_full in the server's log. If it is there, raise `ulimit -n`."
+        fix = (
+            "If this is a proxy, check that a server behind it leads. Otherwise look for "
+            "connections_full in the server's log. If it is there, raise `ulimit -n`."
+        )
         fix = fix if error.strerror == tls.HUNG_UP else tls.ACTION
         return [Finding("TLS", "failed", transport.reason(error), fix)]
     fix = "Renew it. The server reloads it without a restart."

@@ -84,7 +84,10 @@ def test_a_token_outlives_its_file_and_follows_a_new_one(
 def test_the_hint_depends_on_the_tls_settings(ca: Authority) -> None:
     end = ConnectionResetError()
     plain = ClientAccess(Credentials(), WANTED)
-    assert plain.hint("it closed", end) == "it closed during the hello; does it want TLS (tls_ca)?"
+    assert plain.hint("it closed", end) == (
+        "it closed during the hello; does it want TLS (tls_ca)? "
+        "Or is it a proxy without a healthy server?"
+    )
     checked = ClientAccess(Credentials(tls_ca=ca.file), WANTED)
     assert "require a client certificate (tls_cert)?" in checked.hint("it closed", end)
     own = ca.client()
