@@ -52,7 +52,7 @@ from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, 
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.port import LOOPBACK, ReservedPort
 from rdzv.torch.workers import Workers, find, signal_group
-from rdzv_proto.limits import DURATION_MS_MAX
+from rdzv_proto.limits import DURATION_MS_MAX, REJOIN_S
 from rdzv_proto.messages import Done, Finished, Saving
 
 log = logging.getLogger("rdzv")
@@ -470,7 +470,8 @@ class RdzvHandler(RendezvousHandler):
             return
         is_elastic = self._supervisor is not None and self._supervisor.in_charge
         self._saves = self._started_in_world and not is_elastic  # The supervisor reports its own.
-        for_ms = round(min(self._shutdown_s * 1000, DURATION_MS_MAX)) if self._saves else 0
+        limit_s = self._shutdown_s + REJOIN_S - SHUTDOWN_S  # torch must still kill them, and leave.
+        for_ms = round(min(limit_s * 1000, DURATION_MS_MAX)) if self._saves else 0
         self._node.engine.submit(Saving(for_ms=for_ms, leaves=True), lambda _: None)
 
     def _kill_unplaced_workers(self) -> None:

@@ -69,7 +69,7 @@ def diagnose(tables: Tables, grant: Grant, run_id: str, *, whole: bool) -> Diagn
         reason, late = _while_live(tables, run, run.live, found.recent_restarts)
     # The nodes have not heard of a generation that formed during the outage.
     untold = run.live is None or run.live.formed_at > tables.read_only_at
-    changes = untold or reason is Reason.STOPPING_WORKERS
+    changes = untold or reason in (Reason.STOPPING_WORKERS, Reason.NEWCOMERS_CONNECTING)
     if run.live is not None and reason is Reason.STOPPING_WORKERS:  # It has no entry yet.
         found = replace(found, age_ms=round((tables.t - run.announced_at) * 1000))
     if tables.read_only and changes and reason is not Reason.NODE_DISCONNECTED:

@@ -153,7 +153,7 @@ def test_a_stop_signal_is_reported_before_the_workers_have_exited(
     handler.next_rendezvous()
     with pytest.raises(SignalException):
         handler._on_signal(signal.SIGINT, None)
-    assert server.wait_for(Saving) == Saving(for_ms=30_000, leaves=True)
+    assert server.wait_for(Saving) == Saving(for_ms=35_000, leaves=True)
     handler.shutdown()
     assert server.all(Saving)[-1] == Saving(for_ms=0), "the others would wait for the session's end"
 

@@ -657,6 +657,15 @@ def test_the_status_names_the_newcomer_that_a_job_pauses_for(lab: Lab) -> None:
     assert some(lab.status().diagnosis).code != "NewcomersConnecting"
 
 
+def test_a_newcomer_is_not_blamed_while_the_server_cannot_store(lab: Lab) -> None:
+    old, first = training(lab, policy(1, 2), "a", "c")
+    first.leave("drained")
+    admit(old, lab.node("b", rules=policy(1, 2)))
+    lab.advance(0.1)
+    lab.handle(StorageTrouble("the disk is full"))
+    assert some(lab.status().diagnosis).code == "ServerReadOnly"
+
+
 @pytest.mark.parametrize("in_the_pause", [False, True])
 def test_nodes_that_restart_each_other_in_turn_are_held_back(lab: Lab, in_the_pause: bool) -> None:
     old, new = training(lab, policy(1, 2), "a", "b")

@@ -237,8 +237,11 @@ def test_a_replacement_waits_while_a_participant_is_silent(
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_a_replacement_waits_for_the_rank_of_a_node_that_saves(lab: Lab, restart: bool) -> None:
-    rules = policy(2, join_timeout_s=100)
+@pytest.mark.parametrize("least", [1, 2])
+def test_a_replacement_waits_for_the_rank_of_a_node_that_saves(
+    lab: Lab, restart: bool, least: int
+) -> None:
+    rules = policy(least, 2, join_timeout_s=100)
     a, b = (lab.node(name, rules=rules, hint=rank) for rank, name in enumerate("ab"))
     for node in (a, b):
         node.join(launch=PLAIN)
@@ -249,11 +252,12 @@ def test_a_replacement_waits_for_the_rank_of_a_node_that_saves(lab: Lab, restart
     new = lab.node("c", rules=rules, hint=0).join(launch=PLAIN)
     if restart:
         a.resume()
+    b.join(launch=PLAIN)
     beat_all(lab, [a, b, new], 40)
     assert new.answer is None
     a.ask(Saving(for_ms=0))
     a.leave("drained")
-    assert b.join(launch=PLAIN).live_fence() == new.live_fence()
+    assert b.live_fence() == new.live_fence()
     assert new.rank == 0
 
 
