@@ -614,6 +614,8 @@ class Leave(Request, frozen=True, kw_only=True):
     exit_code: int | None = None
     unproven: bool = False
     """Its workers never got past their first steps. In a running elastic job, it fails alone."""
+    saved: bool = False
+    """Its `saving` ends too. If that came first, a world could form with this node still there."""
 
 
 class CloseRun(Request, frozen=True, kw_only=True):
@@ -1060,7 +1062,7 @@ class Saving(Request, frozen=True, kw_only=True):
     """Report that this node's workers are stopping, and may write a checkpoint.
 
     Meanwhile a generation forms only if one of its nodes has the training state. The report
-    outlasts a `leave` and a restart of the server, but not the session.
+    outlasts a `leave` without `saved`, and a restart of the server, but not the session.
     """
 
     op = "saving"

@@ -25,5 +25,4 @@ class SignalledAgent(Agent):
 
     def _saved(self) -> None:
         if self.alive:
-            self.ask(msg.Saving(for_ms=0), lambda _: None)
-            self._leave(msg.Leave(kind="drained"), "drained")
+            self._leave(msg.Leave(kind="drained", saved=True), "drained")

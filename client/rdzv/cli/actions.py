@@ -12,7 +12,7 @@ from rdzv import options
 from rdzv.cli.admin import Admin, each_run
 from rdzv.cli.common import Target, say
 from rdzv.cli.verdict import fold
-from rdzv.errors import DrainRefused, LimitExceeded, RdzvError, RequestTimeout, UnknownRun
+from rdzv.errors import DrainRefused, LimitExceeded, RequestTimeout, UnknownRun
 from rdzv_proto import messages as msg
 from rdzv_proto.auth import Scope
 from rdzv_proto.names import one_host, same_host
@@ -50,24 +50,8 @@ def close(target: Target, run: str, undo: bool, reason: str, yes: bool) -> None:
         if undo:
             say(f"run {run}: {admin.act(msg.ReopenRun(run=run, detail=reason))}")
         else:
-            is_unknown = _is_unknown(admin, run)
             admin.close_run(run, reason)
             say(f"run {run} is closed")
-            if is_unknown:
-                hint = "`rdzv status` lists the runs"
-                say(
-                    f"rdzv: warning: there was no run {run!r}, so no job has ended; {hint}",
-                    err=True,
-                )
-
-
-def _is_unknown(admin: Admin, run: str) -> bool:
-    """A queued job's id may be closed in advance, but an unknown id is more often a typo."""
-    try:
-        admin.runs(run)
-    except RdzvError as error:  # Nothing may keep the close itself from being tried.
-        return isinstance(error, UnknownRun)
-    return False
 
 
 @click.command()

@@ -173,7 +173,7 @@ class RdzvHandler(RendezvousHandler):
         self._finished = False
         self._finish_confirmed = False
         self._got_sigterm = False
-        self._stopping = self._saves = False
+        self._stopping = False
         """A signal has made torch begin to stop the workers."""
         self._pid = os.getpid()
         self._nat_warned = False
@@ -469,9 +469,10 @@ class RdzvHandler(RendezvousHandler):
         if os.getpid() != self._pid:  # A forked worker inherits the signal handler.
             return
         is_elastic = self._supervisor is not None and self._supervisor.in_charge
-        self._saves = self._started_in_world and not is_elastic  # The supervisor reports its own.
+        saves = self._started_in_world and not is_elastic  # The supervisor reports its own.
+        self._node.saves |= saves
         limit_s = self._shutdown_s + REJOIN_S - SHUTDOWN_S  # torch must still kill them, and leave.
-        for_ms = round(min(limit_s * 1000, DURATION_MS_MAX)) if self._saves else 0
+        for_ms = round(min(limit_s * 1000, DURATION_MS_MAX)) if saves else 0
         self._node.engine.submit(Saving(for_ms=for_ms, leaves=True), lambda _: None)
 
     def _kill_unplaced_workers(self) -> None:
@@ -586,8 +587,6 @@ class RdzvHandler(RendezvousHandler):
             if self._got_sigterm and exit_code in (-signal.SIGTERM, 128 + signal.SIGTERM):
                 # A scheduler has signalled all processes, and a shell around a worker died first.
                 kind, detail, exit_code = "drained", "it got SIGTERM", None
-            if self._saves:
-                self._node.engine.submit(Saving(for_ms=0), lambda _: None)
             self._node.close(kind, detail, exit_code, limit_s)
             self._export.remove()
             atexit.unregister(self._at_exit)

@@ -83,6 +83,8 @@ class Node:
         self.server_store = client.options.worker_store == "server"
         self.network = NetworkRecord()
         self.ended = False
+        self.saves = False
+        """It has reported a save that ends when it closes."""
         self.is_proven: bool | None = None
         """Whether its elastic workers have ever got past their first steps. None if it had none."""
         self._port: ReservedPort | None = None
@@ -181,6 +183,7 @@ class Node:
             return
         timeout_s = self._leave_timeout_s(kind, timeout_s)
         request = replace(leave(kind, detail, exit_code), unproven=self.is_proven is False)
+        request = replace(request, saved=self.saves and self.ended)
         try:
             self.client._leave(request, timeout_s)
         except RdzvError as error:

@@ -23,6 +23,7 @@ from rdzv_server.core.rules import (
     probes,
     replies,
     rights,
+    saves,
     sessions,
     status,
 )
@@ -188,7 +189,7 @@ HANDLERS: Mapping[Role, Mapping[type[msg.AnyRequest], Handler]] = {
         msg.MasterProbe: _at_once(probes.master_probed),
         msg.WorkersStarted: _at_once(probes.workers_started),
         msg.WorkersUp: _at_once(probes.workers_connected),
-        msg.Saving: _at_once(membership.saving),
+        msg.Saving: _at_once(saves.note),
     },
     Role.WORKER: _COMMON,
 }

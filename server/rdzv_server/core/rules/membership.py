@@ -111,19 +111,11 @@ def finished(tables: Tables, session: Session, ask: msg.Finished) -> msg.Done:
     return msg.Done()
 
 
-def saving(tables: Tables, session: Session, report: msg.Saving) -> msg.Done:
-    """Pass on a leaver's rank hint when its save ends. A world may form before its leave comes."""
-    member, has_saved = session.member, not (report.for_ms or report.leaves)
-    if has_saved and member is not None and member.heirs and member.stopping_since is not None:
-        tables.save_hints(member)
-        roster.release_hint(run := tables.runs[session.run_id], member)
-        tables.touch(run)
-    return saves.note(tables, session, report)
-
-
 def leave(tables: Tables, session: Session, ask: msg.Leave) -> msg.Done:
     """Leave in an orderly way. Leaving twice is fine."""
     run, member = tables.runs.get(session.run_id), session.member
+    if run is not None and ask.saved:
+        saves.end(tables, run, session)
     if run is None or member is None:
         generations.end_waits(tables, run, session, "it left")
         return msg.Done()

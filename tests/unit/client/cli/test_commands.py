@@ -166,13 +166,6 @@ def test_the_endpoint_may_come_from_the_environment(
     assert rdzv("status").exit_code == 0
 
 
-def test_close_warns_if_there_was_no_such_run(server: FakeServer) -> None:
-    server.on(msg.ListRuns, lambda m: msg.Error(code=ErrorCode.UNKNOWN_RUN, message="no run"))
-    result = at(server, "close", "lama", "--yes")
-    assert (result.exit_code, result.stdout) == (0, "run lama is closed\n")
-    assert "there was no run 'lama', so no job has ended" in result.stderr
-
-
 def test_a_search_that_times_out_names_the_run(server: FakeServer) -> None:
     server.on(msg.ListRuns, lambda m: msg.Runs(runs=[BERT]))
     server.on(

@@ -155,7 +155,7 @@ def test_a_stop_signal_is_reported_before_the_workers_have_exited(
         handler._on_signal(signal.SIGINT, None)
     assert server.wait_for(Saving) == Saving(for_ms=35_000, leaves=True)
     handler.shutdown()
-    assert server.all(Saving)[-1] == Saving(for_ms=0), "the others would wait for the session's end"
+    assert server.wait_for(Leave).saved, "the others would wait for the session's end"
 
 
 def test_a_signal_in_flight_is_not_a_worker_failure(

@@ -255,10 +255,10 @@ def test_a_replacement_waits_for_the_rank_of_a_node_that_saves(
     b.join(launch=PLAIN)
     beat_all(lab, [a, b, new], 40)
     assert new.answer is None
-    a.ask(Saving(for_ms=0))
-    a.leave("drained")
+    a.leave("drained", saved=True)
     assert b.live_fence() == new.live_fence()
     assert new.rank == 0
+    assert entries(lab)[-1].node == "a", "it caused the restart, although b noticed that first"
 
 
 @pytest.mark.parametrize("saves", [False, True])

@@ -58,8 +58,7 @@ def test_s42_survivors_of_an_ordinary_job_wait_for_the_whole_save_of_a_preempted
     assert survivor.answer is None
     assert blamed(lab) == ("Saving", ["b"])
     if end == "exits":
-        old.ask(msg.Saving(for_ms=0))
-        old.leave("drained")
+        old.leave("drained", saved=True)
     elif end == "is killed":
         old.lose()
         lab.advance(2)
