@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 import sys
 
 import pytest
@@ -177,3 +178,33 @@ def test_two_jobs_of_a_launcher_without_run_ids_never_meet(jobs: Jobs) -> None:
         )
     assert all("has no run id ('none'" in launcher.error() for launcher in launchers)
     assert not jobs.server.runs()
+
+
+SAVES_AT_SIGTERM = """
+import os, signal, time
+def save(*_):
+    print("saving", flush=True)
+    while not os.path.exists(os.environ["GO"]):
+        time.sleep(0.02)
+    print("saved", flush=True)
+    os._exit(0)
+signal.signal(signal.SIGTERM, save)
+print("training in a world of 1", flush=True)
+signal.pause()
+"""
+
+
+def test_s42_a_cancelled_job_lasts_until_the_script_behind_a_shell_has_saved(jobs: Jobs) -> None:
+    script = jobs.cluster.folder / "train.py"
+    script.write_text(SAVES_AT_SIGTERM)
+    shell = ["--no-python", "sh", "-c", f"{sys.executable} {script}; exit $?"]
+    go = {"GO": str(jobs.cluster.folder / "go")}
+    old = training(jobs.cluster.agent(jobs.server, "r", "1", command=shell, environment=go))
+    old.signal(signal.SIGTERM)
+    old.logs("saving")
+    resubmitted = jobs.start("r")
+    resubmitted.logs("an earlier job still has this run id")
+    assert jobs.server.rdzv("wait", "r", "--for", "ended", "--timeout", "0").returncode == 124
+    jobs.finish()
+    training(resubmitted)
+    assert "saved" in old.log

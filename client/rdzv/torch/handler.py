@@ -51,7 +51,7 @@ from rdzv.torch.inprocess.agent.supervisor import Supervisor
 from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, shutdown_timeout_s
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.port import LOOPBACK, ReservedPort
-from rdzv.torch.workers import Workers, find, signal_group
+from rdzv.torch.workers import Workers, find, outlast, signal_group
 from rdzv_proto.limits import DURATION_MS_MAX, REJOIN_S
 from rdzv_proto.messages import Done, Finished, Saving
 
@@ -121,8 +121,12 @@ def _leave_after_signals() -> None:
             handler._prepare_to_stop()  # Our own handler is installed only by torch's next poll.
         # After a second signal torch waits once more, and the workers may still be saving.
         is_last, handler._stopping = handler._stopping, True
+        deadline, workers = time.monotonic() + handler._shutdown_s, agent._pcontext
         try:
             stop_workers(agent, *(args if cause is error else [cause.sigval]), **kwargs)
+            if handler._node.saves and workers and workers.entrypoint != sys.executable:
+                fence = handler._export.variables[worker.FENCE]
+                outlast(workers.pids().values(), fence, cause.sigval, deadline)
             is_last = True
         finally:
             if is_last:

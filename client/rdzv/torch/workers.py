@@ -7,10 +7,15 @@ cannot show the ranks of store clients or when the workers were up.
 
 import contextlib
 import os
-from collections.abc import Iterable, Iterator, Mapping
+import signal
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from rdzv import worker
+
+OUTLAST_POLL_S = 0.05
+"""The next world waits for this, and each look reads a file of every process on the machine."""
 
 
 @dataclass
@@ -52,6 +57,35 @@ def signal_group(pid: int, number: int) -> None:
     """torch gives each worker a process group. The worker may be a shell script."""
     with contextlib.suppress(OSError):
         (os.killpg if os.getpgid(pid) == pid else os.kill)(pid, number)
+
+
+def outlast(wrappers: Collection[int], fence: str, number: int, deadline: float) -> None:
+    """Wait for the scripts of workers that have got this signal, and kill them at the deadline.
+
+    torch waits only for its own children. A shell dies at once, while its script saves.
+    """
+    while scripts := list(_scripts(wrappers, fence, number)):
+        if time.monotonic() >= deadline:
+            for pid in scripts:
+                with contextlib.suppress(OSError):
+                    os.kill(pid, signal.SIGKILL)
+            return
+        time.sleep(OUTLAST_POLL_S)
+
+
+def _scripts(groups: Collection[int], fence: str, number: int) -> Iterator[int]:
+    """Yield the living processes of these groups. A group's id may be another program's by now."""
+    # A shell's background jobs ignore the keyboard's signals, and so would never end.
+    unheard = 1 << (number - 1) if number in (signal.SIGINT, signal.SIGQUIT) else 0
+    with contextlib.suppress(OSError):
+        for pid in filter(str.isdigit, os.listdir("/proc")):
+            if not (fields := _text(f"/proc/{pid}/stat").rpartition(")")[2].split()):
+                continue
+            group, ignored = int(fields[2]), int(fields[30])
+            is_awaited = group in groups and not ignored & unheard
+            # A zombie has no environment.
+            if is_awaited and _environ(f"/proc/{pid}/environ").get(worker.FENCE) == fence:
+                yield int(pid)
 
 
 def unconnected(pids: Iterable[int], port: int, proc: str = "/proc") -> set[int]:
@@ -98,7 +132,7 @@ def _children(proc: str, pid: int | str = "self") -> Iterator[int]:
 
 def _text(path: str) -> str:
     try:
-        with open(path) as file:
+        with open(path, errors="replace") as file:
             return file.read()
     except OSError:  # the thread has ended, or this kernel lacks the file
         return ""
