@@ -181,7 +181,7 @@ def test_two_jobs_of_a_launcher_without_run_ids_never_meet(jobs: Jobs) -> None:
 
 
 SAVES_AT_SIGTERM = """
-import os, signal, time
+import os, signal, time, torch
 def save(*_):
     print("saving", flush=True)
     while not os.path.exists(os.environ["GO"]):

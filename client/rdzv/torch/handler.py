@@ -40,7 +40,7 @@ from rdzv.engine.background import WriteLine
 from rdzv.errors import RdzvError, RunFinished, WarmUpFirst
 from rdzv.operations import LeaveKind
 from rdzv.options import NODE_ID_VARIABLE
-from rdzv.torch import conf, logs
+from rdzv.torch import conf, logs, orphans
 from rdzv.torch.agent_store import AgentStore
 from rdzv.torch.allocation import find_allocation
 from rdzv.torch.export import WorkerExport
@@ -51,7 +51,7 @@ from rdzv.torch.inprocess.agent.supervisor import Supervisor
 from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, shutdown_timeout_s
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.port import LOOPBACK, ReservedPort
-from rdzv.torch.workers import Workers, find, outlast, signal_group
+from rdzv.torch.workers import Workers, find, signal_group, still_ours
 from rdzv_proto.limits import DURATION_MS_MAX, REJOIN_S
 from rdzv_proto.messages import Done, Finished, Saving
 
@@ -122,11 +122,11 @@ def _leave_after_signals() -> None:
         # After a second signal torch waits once more, and the workers may still be saving.
         is_last, handler._stopping = handler._stopping, True
         deadline, workers = time.monotonic() + handler._shutdown_s, agent._pcontext
+        if handler._node.saves and workers and workers.entrypoint != sys.executable:
+            handler._wrappers |= still_ours(workers.pids().values())
         try:
             stop_workers(agent, *(args if cause is error else [cause.sigval]), **kwargs)
-            if handler._node.saves and workers and workers.entrypoint != sys.executable:
-                fence = handler._export.variables[worker.FENCE]
-                outlast(workers.pids().values(), fence, cause.sigval, deadline)
+            orphans.outlast(handler._run, handler._wrappers, cause.sigval, deadline)
             is_last = True
         finally:
             if is_last:
@@ -177,7 +177,7 @@ class RdzvHandler(RendezvousHandler):
         self._finished = False
         self._finish_confirmed = False
         self._got_sigterm = False
-        self._stopping = False
+        self._stopping, self._wrappers = False, set[int]()
         """A signal has made torch begin to stop the workers."""
         self._pid = os.getpid()
         self._nat_warned = False

@@ -7,15 +7,10 @@ cannot show the ranks of store clients or when the workers were up.
 
 import contextlib
 import os
-import signal
-import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from rdzv import worker
-
-OUTLAST_POLL_S = 0.05
-"""The next world waits for this, and each look reads a file of every process on the machine."""
 
 
 @dataclass
@@ -53,39 +48,15 @@ def started_with(variable: str, value: str) -> list[int]:
     return [pid for pid, one in environs.items() if one.get(variable) == value and "RANK" in one]
 
 
+def still_ours(pids: Iterable[int]) -> set[int]:
+    """Return those that torch has not yet seen exit. The others' ids may be in use again."""
+    return set(pids).intersection(_children("/proc"))
+
+
 def signal_group(pid: int, number: int) -> None:
     """torch gives each worker a process group. The worker may be a shell script."""
     with contextlib.suppress(OSError):
         (os.killpg if os.getpgid(pid) == pid else os.kill)(pid, number)
-
-
-def outlast(wrappers: Collection[int], fence: str, number: int, deadline: float) -> None:
-    """Wait for the scripts of workers that have got this signal, and kill them at the deadline.
-
-    torch waits only for its own children. A shell dies at once, while its script saves.
-    """
-    while scripts := list(_scripts(wrappers, fence, number)):
-        if time.monotonic() >= deadline:
-            for pid in scripts:
-                with contextlib.suppress(OSError):
-                    os.kill(pid, signal.SIGKILL)
-            return
-        time.sleep(OUTLAST_POLL_S)
-
-
-def _scripts(groups: Collection[int], fence: str, number: int) -> Iterator[int]:
-    """Yield the living processes of these groups. A group's id may be another program's by now."""
-    # A shell's background jobs ignore the keyboard's signals, and so would never end.
-    unheard = 1 << (number - 1) if number in (signal.SIGINT, signal.SIGQUIT) else 0
-    with contextlib.suppress(OSError):
-        for pid in filter(str.isdigit, os.listdir("/proc")):
-            if not (fields := _text(f"/proc/{pid}/stat").rpartition(")")[2].split()):
-                continue
-            group, ignored = int(fields[2]), int(fields[30])
-            is_awaited = group in groups and not ignored & unheard
-            # A zombie has no environment.
-            if is_awaited and _environ(f"/proc/{pid}/environ").get(worker.FENCE) == fence:
-                yield int(pid)
 
 
 def unconnected(pids: Iterable[int], port: int, proc: str = "/proc") -> set[int]:
@@ -97,7 +68,7 @@ def unconnected(pids: Iterable[int], port: int, proc: str = "/proc") -> set[int]
     if not any(sockets.values()):  # Reading the kernel's table can take milliseconds.
         return set(sockets)
     established = f":{port:04X} 01 "  # The remote port, followed by the state.
-    rows = (_text(f"{proc}/net/tcp") + _text(f"{proc}/net/tcp6")).splitlines()
+    rows = (read_text(f"{proc}/net/tcp") + read_text(f"{proc}/net/tcp6")).splitlines()
     connected = {f"socket:[{row.split()[9]}]" for row in rows if established in row}
     return {pid for pid, own in sockets.items() if not own & connected}
 
@@ -127,10 +98,10 @@ def _children(proc: str, pid: int | str = "self") -> Iterator[int]:
     """List the children of all threads, because Linux keeps a separate list for each thread."""
     with contextlib.suppress(OSError):
         for thread in os.listdir(f"{proc}/{pid}/task"):
-            yield from map(int, _text(f"{proc}/{pid}/task/{thread}/children").split())
+            yield from map(int, read_text(f"{proc}/{pid}/task/{thread}/children").split())
 
 
-def _text(path: str) -> str:
+def read_text(path: str) -> str:
     try:
         with open(path, errors="replace") as file:
             return file.read()

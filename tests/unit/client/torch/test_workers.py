@@ -1,13 +1,11 @@
 """Finding the workers of an agent among its children."""
 
-import math
 import os
-import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -87,39 +85,3 @@ def test_a_worker_is_connected_once_it_or_its_child_has_a_connection_to_the_port
             shell.communicate(b"\n", timeout=60)
     with pytest.raises(OSError):
         workers.unconnected(pids, port)
-
-
-@contextmanager
-def orphan(fence: str = FENCE) -> Iterator[subprocess.Popen[bytes]]:
-    """Yield a shell that has exited. Its background job ends with its input, and echoes that."""
-    with subprocess.Popen(
-        ["sh", "-c", "exec 3<&0; cat <&3 &"], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-        env=os.environ | as_worker(0, fence), start_new_session=True, bufsize=0,
-    ) as shell:  # fmt: skip
-        shell.wait(10)
-        assert echoes(shell)
-        yield shell
-        assert shell.stdin is not None
-        shell.stdin.close()
-        workers.outlast([shell.pid], fence, signal.SIGTERM, math.inf)
-
-
-def echoes(shell: subprocess.Popen[bytes]) -> bool:
-    assert shell.stdin is not None
-    assert shell.stdout is not None
-    with suppress(BrokenPipeError):
-        shell.stdin.write(b"x")
-    return shell.stdout.read(1) == b"x"
-
-
-@pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="needs /proc")
-@pytest.mark.parametrize(
-    ("fence", "number", "is_killed"),
-    [(FENCE, signal.SIGTERM, True), (FENCE, signal.SIGINT, False), ("8.1", signal.SIGTERM, False)],
-)
-def test_only_a_script_of_ours_that_got_the_signal_is_killed_at_the_deadline(
-    fence: str, number: int, is_killed: bool
-) -> None:
-    with orphan(fence) as shell:
-        workers.outlast([shell.pid], FENCE, number, deadline=0.0)
-        assert echoes(shell) is not is_killed
