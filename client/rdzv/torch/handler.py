@@ -51,7 +51,7 @@ from rdzv.torch.inprocess.agent.supervisor import Supervisor
 from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, shutdown_timeout_s
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.port import LOOPBACK, ReservedPort
-from rdzv.torch.workers import Workers, find, signal_group, still_ours
+from rdzv.torch.workers import Workers, find, signal_group
 from rdzv_proto.limits import DURATION_MS_MAX, REJOIN_S
 from rdzv_proto.messages import Done, Finished, Saving
 
@@ -123,7 +123,7 @@ def _leave_after_signals() -> None:
         is_last, handler._stopping = handler._stopping, True
         deadline, workers = time.monotonic() + handler._shutdown_s, agent._pcontext
         if handler._node.saves and workers and workers.entrypoint != sys.executable:
-            handler._wrappers |= still_ours(workers.pids().values())
+            handler._wrappers |= orphans.wrappers_among(workers.pids().values())
         try:
             stop_workers(agent, *(args if cause is error else [cause.sigval]), **kwargs)
             orphans.outlast(handler._run, handler._wrappers, cause.sigval, deadline)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
-from rdzv.torch.workers import read_text
+from rdzv.torch.workers import read_text, still_ours
 
 log = logging.getLogger("rdzv")
 
@@ -28,13 +28,19 @@ class _Process(NamedTuple):
     """The signals that it ignores, as bits."""
 
 
+def wrappers_among(workers: Iterable[int]) -> set[int]:
+    """Call this before they are stopped. After an `exec`, a worker is the script itself."""
+    return {pid for pid in still_ours(workers) if not _has_torch(pid)}
+
+
 def outlast(run: str, wrappers: Collection[int], number: int, deadline: float) -> None:
     """Wait for the scripts of these workers, and kill those that are left at the deadline."""
     if not (scripts := list(_scripts(wrappers, number))):
         return
     log.info("rdzv[%s] waiting for process %d, whose wrapper has exited", run, scripts[0].pid)
-    # torch's signal misses a group of `timeout`.
-    _signal((one for one in scripts if one.group != one.session), number)
+    # torch's signal misses a group of `timeout`. But a script's helper may hide from it on purpose.
+    left_alone = {*wrappers, *(one.pid for one in scripts)}
+    _signal((one for one in scripts if one.group not in left_alone), number)
     while scripts := [one for one in scripts if _is_alive(one)]:
         if time.monotonic() >= deadline:
             log.warning("rdzv[%s] killing process %d at the shutdown timeout", run, scripts[0].pid)
@@ -52,8 +58,12 @@ def _scripts(sessions: Collection[int], number: int) -> Iterator[_Process]:
     for pid in filter(str.isdigit, os.listdir("/proc") if sessions else ()):
         one = _look(int(pid))
         is_awaited = one is not None and one.session in sessions and not one.ignored & unheard
-        if one is not None and is_awaited and "/libtorch" in read_text(f"/proc/{pid}/maps"):
+        if one is not None and is_awaited and _has_torch(one.pid):
             yield one
+
+
+def _has_torch(pid: int) -> bool:
+    return "/libtorch" in read_text(f"/proc/{pid}/maps")
 
 
 def _look(pid: int) -> _Process | None:

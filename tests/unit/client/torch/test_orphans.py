@@ -10,15 +10,20 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.torch import orphans, workers
+from rdzv.torch import orphans
 
 pytestmark = pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="needs /proc")
 
 ECHO = """
 import mmap, os, sys
 library = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
-if sys.argv[2] == "apart":
+if sys.argv[2] != "same":
     os.setpgid(0, 0)
+if sys.argv[2] == "of a wrapper":
+    library.close()
+    if os.fork():
+        sys.exit(os.wait()[1])
+    library = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
 while data := os.read(0, 1):
     os.write(1, data)
 """
@@ -56,10 +61,19 @@ def test_a_script_is_killed_at_the_deadline(
     assert "at the shutdown timeout" in caplog.text
 
 
-def test_a_script_in_a_group_of_its_own_gets_the_signal(tmp_path: Path) -> None:
-    with orphan(tmp_path / "libtorch.so", "apart") as shell:
+def test_a_script_in_the_group_of_another_wrapper_gets_the_signal(tmp_path: Path) -> None:
+    with orphan(tmp_path / "libtorch.so", "of a wrapper") as shell:
         orphans.outlast("r", [shell.pid], signal.SIGTERM, math.inf)
         assert not echoes(shell)
+
+
+def test_a_helper_that_has_left_the_group_gets_no_signal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with orphan(tmp_path / "libtorch.so", "its own") as shell:
+        monkeypatch.setattr(orphans, "_is_alive", lambda script: False)
+        orphans.outlast("r", [shell.pid], signal.SIGTERM, math.inf)
+        assert echoes(shell)
 
 
 @pytest.mark.parametrize(
@@ -75,5 +89,5 @@ def test_a_monitor_and_a_script_that_cannot_hear_the_signal_are_left_alone(
 
 def test_the_id_of_a_worker_that_was_seen_to_exit_is_no_longer_ours() -> None:
     with subprocess.Popen(["true"]) as worker:
-        assert workers.still_ours([worker.pid]) == {worker.pid}
-    assert not workers.still_ours([worker.pid])
+        assert orphans.wrappers_among([worker.pid]) == {worker.pid}
+    assert not orphans.wrappers_among([worker.pid])
