@@ -52,8 +52,8 @@ from rdzv.torch.launch import SHUTDOWN_S, find_command, given_run_id, identify, 
 from rdzv.torch.node import LEAVE_S, Node
 from rdzv.torch.port import LOOPBACK, ReservedPort
 from rdzv.torch.workers import Workers, find, signal_group
-from rdzv_proto.limits import DURATION_MS_MAX, REJOIN_S
-from rdzv_proto.messages import Done, Finished, Saving
+from rdzv_proto.limits import REJOIN_S
+from rdzv_proto.messages import Done, Finished
 
 log = logging.getLogger("rdzv")
 
@@ -177,8 +177,10 @@ class RdzvHandler(RendezvousHandler):
         self._finished = False
         self._finish_confirmed = False
         self._got_sigterm = False
-        self._stopping, self._wrappers = False, set[int]()
+        self._stopping = False
         """A signal has made torch begin to stop the workers."""
+        self._wrappers: set[int] = set()
+        """The workers that were shells then. A second signal finds them gone."""
         self._pid = os.getpid()
         self._nat_warned = False
         self._store: AgentStore | None = None
@@ -476,8 +478,7 @@ class RdzvHandler(RendezvousHandler):
         saves = self._started_in_world and not is_elastic  # The supervisor reports its own.
         self._node.saves |= saves
         limit_s = self._shutdown_s + REJOIN_S - SHUTDOWN_S  # torch must still kill them, and leave.
-        for_ms = round(min(limit_s * 1000, DURATION_MS_MAX)) if saves else 0
-        self._node.engine.submit(Saving(for_ms=for_ms, leaves=True), lambda _: None)
+        self._node.report_save(limit_s if saves else 0, leaves=True)
 
     def _kill_unplaced_workers(self) -> None:
         """On a signal, a provisional rank 0 might save untrained weights over the checkpoint."""

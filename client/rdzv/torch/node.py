@@ -34,7 +34,8 @@ from rdzv.torch.port import LOOPBACK, ReservedPort
 from rdzv.torch.probe import Probe
 from rdzv.torch.url import InitUrl
 from rdzv.torch.workers import Workers
-from rdzv_proto.messages import Address, Done, Join, Joined, WorkerStage
+from rdzv_proto.limits import DURATION_MS_MAX
+from rdzv_proto.messages import Address, Done, Join, Joined, Saving, WorkerStage
 
 log = logging.getLogger("rdzv")
 
@@ -175,6 +176,11 @@ class Node:
             self._probe.cancel()
         self._probe = Probe(generation, store, self.engine, self.client.options.name, find)
 
+    def report_save(self, limit_s: float, *, leaves: bool = False) -> None:
+        """Tell the server how long the workers may save. This does not wait for its reply."""
+        for_ms = round(min(limit_s * 1000, DURATION_MS_MAX))
+        self.engine.submit(Saving(for_ms=for_ms, leaves=leaves), lambda _: None)
+
     def leave(
         self, kind: LeaveKind, detail: str, exit_code: int | None = None, timeout_s: float = LEAVE_S
     ) -> None:
@@ -182,8 +188,8 @@ class Node:
         if self.engine.welcome is None:
             return
         timeout_s = self._leave_timeout_s(kind, timeout_s)
-        request = replace(leave(kind, detail, exit_code), unproven=self.is_proven is False)
-        request = replace(request, saved=self.saves and self.ended)
+        unproven, saved = self.is_proven is False, self.saves and self.ended
+        request = replace(leave(kind, detail, exit_code), unproven=unproven, saved=saved)
         try:
             self.client._leave(request, timeout_s)
         except RdzvError as error:

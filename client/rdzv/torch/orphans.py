@@ -57,8 +57,7 @@ def _scripts(sessions: Collection[int], number: int) -> Iterator[_Process]:
     unheard = 0 if number == signal.SIGTERM else 1 << (number - 1)
     for pid in filter(str.isdigit, os.listdir("/proc") if sessions else ()):
         one = _look(int(pid))
-        is_awaited = one is not None and one.session in sessions and not one.ignored & unheard
-        if one is not None and is_awaited and _has_torch(one.pid):
+        if one and one.session in sessions and not one.ignored & unheard and _has_torch(one.pid):
             yield one
 
 

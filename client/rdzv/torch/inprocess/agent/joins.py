@@ -7,8 +7,7 @@ from rdzv.errors import from_reply
 from rdzv.operations import expect
 from rdzv.torch.node import Node
 from rdzv_proto.errors import ErrorCode
-from rdzv_proto.limits import DURATION_MS_MAX
-from rdzv_proto.messages import AnyReply, Error, Join, Joined, Saving, WorkerStage
+from rdzv_proto.messages import AnyReply, Error, Join, Joined, WorkerStage
 
 
 class BackgroundJoin:
@@ -39,13 +38,13 @@ class BackgroundJoin:
 
     def announce_save(self, limit_s: float, *, leaves: bool = False) -> None:
         """If no other node has the state, a spare must load what the stopping workers save."""
-        self._saves, for_ms = True, round(min(limit_s * 1000, DURATION_MS_MAX))
-        self._node.engine.submit(Saving(for_ms=for_ms, leaves=leaves), lambda _: None)
+        self._saves = True
+        self._node.report_save(limit_s, leaves=leaves)
 
     def end_save(self) -> None:
         if self._saves:
             self._saves = False
-            self._node.engine.submit(Saving(for_ms=0), lambda _: None)
+            self._node.report_save(0)
 
     def time_out(self, limit_s: float) -> None:
         """Refuse the join on behalf of workers that never became ready."""
